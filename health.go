@@ -259,7 +259,7 @@ type PartitionHealth struct {
 	// backlog; see flow.WallClock. The text says how many events are left. TimerWait does not affect readiness.
 	TimerWait string `json:",omitempty"`
 
-	// Tick is set if the module has ticks, once the partition has been taken over; see [Module.OnTick].
+	// Tick is set if the module has ticks or deadlines, once the partition has been taken over; see [Module.OnTick] and [State.OnExpiry].
 	Tick *TickHealth `json:",omitempty"`
 
 	// Queued is the number of events that a job's step has read from its links (the topics between steps), and
@@ -315,19 +315,18 @@ func (o *OutageInfo) asError() error {
 	return fmt.Errorf("waiting for the cluster for %v%s: %w", o.Lasted.Round(time.Second), brokers, o.Err)
 }
 
-// TickHealth describes the ticks of a partition. It affects neither readiness nor liveness.
+// TickHealth describes the ticks and deadlines of a partition. It affects neither readiness nor liveness.
 type TickHealth struct {
-	Time time.Time `json:",omitzero"` // the partition's time, up to which all ticks have run; zero until it is known
-	Next time.Time `json:",omitzero"` // the time of the next tick; zero if Time is
+	Time time.Time `json:",omitzero"` // the partition's time, up to which all ticks have run; zero until it is known, and without ticks
+	Next time.Time `json:",omitzero"` // when the next tick or deadline may be due; zero if none is, or that is not known yet
 
-	// Reason is set if the next tick is at least a second late, or if a slow tick is being left out. It is one of:
+	// Reason is set if Next is at least a second ago, or is not known yet. It is one of:
 	//
 	//   - "backlog": earlier records have yet to be processed.
 	//   - "open transaction": a producer's transaction blocks those records.
 	//   - "brokers": the leader of an input has not answered.
 	//   - "recovery": the partition's states are being loaded.
-	//   - "running": the tick has begun, and has not finished.
-	//   - "slow tick": a tick has taken longer than its interval, so the records get as much time.
+	//   - "running": the tick or the expiries have begun, and have not finished.
 	Reason     string `json:",omitempty"`
 	WaitingFor string `json:",omitempty"` // a description of Reason; the wording may change
 }

@@ -37,7 +37,7 @@ import (
 // goroutines that it waits for. Pass them the record's Context. A write copies its batch and returns, and Recover sees it, in
 // this call and in all later calls of the partition. Each partition has its own states. Several inputs are merged by timestamp.
 //
-// [Module.Emit] writes output records, [Module.Scan] visits the states with a prefix, and [Module.OnTick] runs a function by time.
+// [Module.State] declares typed values with deadlines. [Module.Emit] writes output records, [Module.Scan] visits the states with a prefix, and [Module.OnTick] runs a function by time.
 // Outside the loop, [Module.Get] reads a committed state.
 //
 // Partitions run concurrently, up to [MaxConcurrentCalls], so fn must be safe for concurrent use. A slow call delays all later
@@ -104,13 +104,15 @@ func (m *Module) runProcessor(ctx context.Context, kind pollloop.Kind, fn func(*
 		OnRepeat: func(topic string, partition int32, offset int64) {
 			m.cfg.trace.CallRepeated(RepeatInfo{Topic: topic, Partition: partition, Offset: offset})
 		},
-		PastUntil: m.cfg.pastUntil,
+		PastUntil:    m.cfg.pastUntil,
+		MemoryBudget: m.cfg.budget.Bytes,
 	}
 	err := m.setHandler(kind, func(ctx context.Context, p *Partition) error { return processor.Serve(ctx, p.forProcessor()) })
 	if err != nil {
 		return err
 	}
 	processor.Ticks = m.ticks
+	processor.Declarations = m.declared
 	m.applyTickHooks(processor)
 	m.loop.NoteContextUse()
 	err = m.run(ctx)
@@ -134,6 +136,7 @@ func (p *Partition) forProcessor() pollloop.Partition {
 		Account:          p.openAccount(),
 		Assigned:         p.m.assigned.Len(),
 		Watchdog:         p.watchdog,
+		Metadata:         p.flowFields,
 		ReportOutcome:    partitionHooks{p}.ReportOutcome,
 		HandlerAllowance: p.m.watchdog.HandlerAllowance(),
 		TickStart:        pollloop.TickStart{Clock: p.flowFields.Ticks(), Earliest: p.flowFields.Timers().At, AppliedEnds: p.appliedEnds},
@@ -170,8 +173,8 @@ func (p *Partition) addToCall(ctx context.Context, snapshots []Snapshot, outputs
 	return call.Add(ctx, outputs, events)
 }
 
-// Scan yields the partition's states whose keys begin with prefix, in the order of their bytes. A nil prefix selects all states.
-// It corresponds to all and prefixScan in Kafka Streams:
+// Scan yields the partition's states whose keys begin with prefix, in the order of their bytes. A nil prefix selects all states,
+// except the values of a [State]. It corresponds to all and prefixScan in Kafka Streams:
 //
 //	for state, err := range module.Scan(record.Context, []byte("cart/ann/")) {
 //		if err != nil {
@@ -219,6 +222,9 @@ func (p *Partition) scan(ctx context.Context, prefix string, yield func(Snapshot
 // a multiple of every. It corresponds to schedule in Kafka Streams. Multiples count from 1970 in UTC, so a daily tick comes at
 // midnight UTC. every must be a whole number of milliseconds.
 //
+// For a timeout or a TTL of each key, use the deadlines of a [State] instead. They cost nothing while a key is idle, and do not
+// depend on the clocks of other keys' producers.
+//
 // Call OnTick before ProcessSequentially, once for each tick. Ticks of the same time run in the order of these calls, so
 // keep that order from one deploy to the next. If an argument is invalid, or the module runs another loop, that loop returns an
 // error. A call after the start stops the module.
@@ -232,8 +238,9 @@ func (p *Partition) scan(ctx context.Context, prefix string, yield func(Snapshot
 // Compare deadlines with the tick's Timestamp, not with time.Now. The results are then the same on a backlog as under live traffic,
 // because the partition's time advances only in these ways:
 //
-//   - To the timestamp of the next record. That is ignored if it is more than a second in the future. It is also ignored while
-//     the records of another input wait behind such a timestamp, or behind an open transaction; see [MergeWait], which must not be 0.
+//   - To the timestamp of the next record, or only to that of the two following records if both are earlier. So one wrong clock among
+//     right ones has no effect. A timestamp is ignored if it is more than a second in the future, and while the records
+//     of another input wait behind such a timestamp or behind an open transaction; see [MergeWait], which must not be 0.
 //   - To a time of the wall clock, once all records are processed that were written by then. Ticks are thus prompt on a quiet topic,
 //     but wait during an outage and behind an open transaction. [PartitionHealth].Tick reports the wait.
 //
@@ -246,45 +253,62 @@ func (p *Partition) scan(ctx context.Context, prefix string, yield func(Snapshot
 //
 // # Large and slow ticks
 //
-// A tick's writes must fit into [MaxBytesPerTransaction], unless it is a sweep: it writes only in the body of a scan, deletes each
-// scanned state for which it writes, and changes nothing under the prefix of an earlier scan. A sweep commits in parts, at half of that
-// limit. If it is interrupted, the next owner repeats it for the remaining states, so keep a total in a state instead of a variable.
-// An owner whose ticks have other intervals logs a warning instead, and leaves the remaining states to the next tick.
+// A tick's writes commit in one transaction, which may be as large as [MemoryBudget]. Each state counts with 200 bytes more than its size,
+// so the default allows about a million small states. A larger tick fails before anything commits, unless it is a sweep.
 //
-// If a tick takes longer than its interval twice in a row, that is logged, and the tick is left out until the records have had as much
-// time. A backlog can advance the partition's time by hours meanwhile. A payment may then be accepted, although a tick that was
-// left out would have canceled its order.
+// A sweep writes only in the body of a scan, deletes each scanned state for which it writes, and stores no state that one of its scans has passed.
+// It can have any size. Beyond half of [MaxBytesPerTransaction], fn is called twice: a rehearsal drops its writes, and the second call
+// commits them in parts. After an interruption, the next owner repeats the tick for the remaining states. So the body of such a scan must not depend
+// on variables that it has changed for earlier states.
+//
+// No tick is left out because it is slow. The partition falls behind instead, which its lag and [PartitionHealth].Tick show.
 func (m *Module) OnTick(every time.Duration, fn func(tick *kgo.Record) error) {
+	m.declare("OnTick", func() error {
+		switch {
+		case fn == nil:
+			return errors.New("a function is required")
+		case every <= 0 || every%time.Millisecond != 0:
+			return fmt.Errorf("the interval is %v, but must be a whole number of milliseconds and at least 1ms, such as time.Minute", every)
+		}
+		m.ticks = append(m.ticks, pollloop.Tick{Every: every, Func: fn})
+		return nil
+	})
+}
+
+// declare runs add for a method that must be called before the loop starts. The loop then returns the error of add.
+func (m *Module) declare(method string, add func() error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
-	switch {
-	case m.mu.handler != nil:
-		m.fail(errors.New("persistence: OnTick was called after the module had started; call it before ProcessSequentially"))
-	case fn == nil:
-		m.mu.tickErr = errors.New("persistence: OnTick: a function is required")
-	case every <= 0 || every%time.Millisecond != 0:
-		m.mu.tickErr = fmt.Errorf("persistence: OnTick: the interval is %v, but must be a whole number of milliseconds and at least 1ms, such as time.Minute", every)
-	default:
-		m.ticks = append(m.ticks, pollloop.Tick{Every: every, Func: fn})
+	if m.mu.handler != nil {
+		m.fail(fmt.Errorf("persistence: %s was called after the module had started; call it once, before ProcessSequentially", method))
+	} else if err := add(); err != nil {
+		m.mu.declarationErr = errors.Join(m.mu.declarationErr, fmt.Errorf("persistence: %s: %w", method, err))
 	}
 }
 
-// checkTicksLocked returns an error if the calls of OnTick keep a loop from starting.
-func (m *Module) checkTicksLocked(kind pollloop.Kind) error {
-	if len(m.ticks) > 0 && kind != pollloop.ProcessSequentially {
+// checkDeclarationsLocked returns an error if the ticks or the named states keep a loop from starting.
+func (m *Module) checkDeclarationsLocked(kind pollloop.Kind) error {
+	isSequential := kind == pollloop.ProcessSequentially
+	switch {
+	case len(m.ticks) > 0 && !isSequential:
 		return fmt.Errorf("persistence: %v: OnTick works only with ProcessSequentially; use that loop, or a flow with timers", kind)
-	}
-	if len(m.ticks) > 0 && len(m.cfg.user.Topics) > 1 && m.cfg.mergeWait == 0 {
+	case m.declared.HasDeadlines() && !isSequential:
+		return fmt.Errorf("persistence: %v: OnExpiry works only with ProcessSequentially; use that loop, or a flow with timers", kind)
+	case !m.declared.IsEmpty() && !kind.IsAtomic():
+		return fmt.Errorf("persistence: %v: State and DropState work only with ProcessSequentially and ProcessAtomically", kind)
+	case !m.declared.IsEmpty() && m.cfg.stateless:
+		return fmt.Errorf("persistence: State: %w", ErrStateless)
+	case len(m.ticks) > 0 && len(m.cfg.user.Topics) > 1 && m.cfg.mergeWait == 0:
 		return errors.New("persistence: OnTick with several inputs needs a MergeWait above 0s, because no timestamp " +
 			"could otherwise advance the ticks of a backlog; remove MergeWait(0)")
 	}
-	return m.mu.tickErr
+	return m.mu.declarationErr
 }
 
-// applyTickHooks lets package persistencetest observe and control the processor's ticks.
+// applyTickHooks lets package persistencetest observe and control the processor's ticks and expiries.
 func (m *Module) applyTickHooks(processor *pollloop.Processor) {
-	if observe := m.cfg.tickObserver; observe != nil && len(processor.Ticks) > 0 {
+	if observe := m.cfg.tickObserver; observe != nil && (len(processor.Ticks) > 0 || processor.HasDeadlines()) {
 		observe(m)
 	}
 	if clock := m.cfg.extension.TickClock; clock != nil {
@@ -294,6 +318,13 @@ func (m *Module) applyTickHooks(processor *pollloop.Processor) {
 	if wrap := m.cfg.extension.WrapTick; wrap != nil {
 		for i, tick := range processor.Ticks {
 			processor.Ticks[i].Func = wrap(tick.Func, i)
+		}
+	}
+	if wrap := m.cfg.extension.WrapExpiry; wrap != nil {
+		for _, s := range processor.States {
+			if s.Expire != nil {
+				s.Expire = wrap(s.Expire, s.Name)
+			}
 		}
 	}
 }

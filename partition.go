@@ -249,7 +249,7 @@ func (p *Partition) trackerConfig() pollloop.Config {
 			_, running := m.runningHandlers.Load(p)
 			return running
 		},
-		Load: p.loadForLookups, Keys: p.keys, Validator: p.validator,
+		Load: p.loadForLookups, Keys: p.keys, PartitionOf: m.placement.PartitionOf, Validator: p.validator,
 	}
 }
 

@@ -753,7 +753,7 @@ func (t *takeover) inheritMetadata(cfg *commit.Config, facts reconcile.Facts, pl
 // snapshotFormat returns the format for the ownership's first commit. The records in the log take precedence
 // over the previous commit, because a reset of the offset erases the format from the commit metadata.
 func (t *takeover) snapshotFormat(previous format.Metadata, plan reconcile.Plan) int {
-	deletesCollections := slices.ContainsFunc(t.rebuildKeys, func(k snapshotlog.KnownKey) bool { return k.Kind != format.KindSnapshot })
+	deletesCollections := slices.ContainsFunc(t.rebuildKeys, func(k snapshotlog.KnownKey) bool { return !k.Kind.IsState() })
 	rebuildsEmptyLog := plan.Rebuild && !t.m.cfg.stateless && len(t.rebuildKeys) == 0
 
 	switch {

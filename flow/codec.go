@@ -3,23 +3,12 @@ package flow
 import (
 	"bytes"
 
+	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
-// Codec serializes and deserializes a state, like a Serde in Kafka Streams. Its methods must be safe
-// for concurrent use.
-type Codec[S any] interface {
-	// ID names the encoding, for example "json". It must be non-empty and contain no "/" or spaces.
-	ID() string
-	// Version returns the schema version, starting at 1. ID and version are stored in each snapshot's
-	// "flow.codec" header, for example as "json/3".
-	Version() int
-	// Encode serializes a state. The caller owns the returned bytes.
-	Encode(state S) ([]byte, error)
-	// Decode deserializes data that was written with this ID and the given version, which is between 1
-	// and Version. It may retain data.
-	Decode(data []byte, version int) (S, error)
-}
+// Codec serializes and deserializes a state, like a Serde in Kafka Streams.
+type Codec[S any] = persistence.Codec[S]
 
 // Upgrade migrates an encoded state from one schema version to the next.
 type Upgrade func(data []byte) ([]byte, error)

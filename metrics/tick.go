@@ -7,8 +7,8 @@ import (
 )
 
 var (
-	tickTime    = scrapeMetric{"partition_tick_timestamp_seconds", "The partition's time, up to which all ticks have run, as Unix time; 0 until it is known. Present only with OnTick.", []string{"topic", "partition"}}
-	tickOverdue = scrapeMetric{"partition_tick_overdue_seconds", "How long the partition's next tick has been due, with the reason for its wait; 0 while the partition has no time. Present only from a second, or while a slow tick is left out.", []string{"topic", "partition", "reason"}}
+	tickTime    = scrapeMetric{"partition_tick_timestamp_seconds", "The partition's time, up to which all ticks have run, as Unix time; 0 until it is known. Present only with OnTick or OnExpiry.", []string{"topic", "partition"}}
+	tickOverdue = scrapeMetric{"partition_tick_overdue_seconds", "How long the partition's next tick or deadline has been due, with the reason for its wait; 0 while the partition has no time. Present only from a second.", []string{"topic", "partition", "reason"}}
 
 	tickMetrics = []scrapeMetric{tickTime, tickOverdue}
 )
@@ -23,7 +23,7 @@ func collectTick(sendGauge func(m scrapeMetric, value float64, labels ...string)
 
 	var overdue time.Duration
 	if !h.Next.IsZero() {
-		overdue = max(time.Since(h.Next), 0) // after a slow tick, the next one may not be due yet
+		overdue = time.Since(h.Next)
 	}
 	sendGauge(tickOverdue, overdue.Seconds(), p.Topic, id, h.Reason)
 }

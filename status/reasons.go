@@ -252,18 +252,17 @@ func partitionReasons(p persistence.PartitionHealth, now time.Time) (r reasons) 
 func tickReasons(h *persistence.TickHealth, now time.Time) (r reasons) {
 	cause := cmp.Or(tickWaits[h.Reason], h.Reason)
 	switch late := now.Sub(h.Next); {
-	case h.Reason == "slow tick":
-		r.addf(waiting, "A tick has taken longer than its interval, so it is left out until the records have had as much time.")
+	case h.Next.IsZero() && h.Reason == "": // there are no ticks, and no value has a deadline
 	case h.Next.IsZero():
 		r.addf(healthy, "No tick time yet: waiting for %s.", cause)
 	case h.Reason == "":
-		r.addf(healthy, "The next tick is due at %s.", formatTime(h.Next))
+		r.addf(healthy, "The next tick or deadline is due at %s.", formatTime(h.Next))
 	default:
 		l := healthy
 		if late >= longDelay {
 			l = waiting
 		}
-		r.addf(l, "The tick for %s is %s late: waiting for %s.", formatTime(h.Next), formatDuration(late), cause)
+		r.addf(l, "The tick or deadline for %s is %s late: waiting for %s.", formatTime(h.Next), formatDuration(late), cause)
 	}
 	return r
 }

@@ -4,7 +4,7 @@
 //
 //	http.Handle("GET /customers/{key...}", &answers.Handler[Customer]{Flow: customers, Module: module})
 //
-// To serve a loop, such as [persistence.Module.ProcessSequentially], set only Module. To serve a job's table, set
+// To serve a named state of a loop, set only State. For the states that a loop stores with Write, set only Module. To serve a job's table, set
 // Handler.Table instead of Flow and Module. [Handler.Pages] lists all keys or those with a prefix,
 // [Handler.Windows] lists a key's windows, and [Entries] serves a key's collections.
 //
@@ -26,6 +26,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/engine/served"
 )
 
@@ -52,7 +53,9 @@ import (
 //
 // # Loops
 //
-// Without Flow and Table, the handler serves the committed states of the loop that runs on Module. It decodes each
+// With State, the handler serves the plain value of each record key, from that key's owner. [Handler.Pages] does not support it.
+//
+// With only Module, the handler serves the states that the loop has stored with Write. It decodes each
 // state from JSON into an S. Use json.RawMessage as S if the states have different types. If S is []byte, states are
 // not decoded: the response has the stored bytes, and a page has them in base64. For another encoding, such as
 // Protobuf, use []byte with an Encode function that converts the bytes to JSON.
@@ -65,8 +68,9 @@ import (
 //
 // Persistence-Offset is the offset after the state's persistence.Snapshot.SourceOffset. A 404 has neither header.
 type Handler[S any] struct {
-	Flow   *flow.Flow[S]       // the flow to query; nil for a loop or a Table
-	Module *persistence.Module // the module of the loop, or the only one that Flow runs on; required without Table
+	Flow   *flow.Flow[S]         // the flow to query; nil for a loop or a Table
+	Module *persistence.Module   // the module of the loop, or the only one that Flow runs on; required without State and Table
+	State  *persistence.State[S] // the named state to query; set it instead of Flow and Module
 	// Encode serializes a state as the response body. The default is JSON.
 	Encode func(state S) (body []byte, contentType string, err error)
 	// Forward lists request headers to copy when a request is forwarded to another member, such as
@@ -97,6 +101,7 @@ type handler struct {
 	timeout        time.Duration       // for the whole request, including forwarding
 	table          *served.Table       // converts keys between their text and their stored form; nil for a flow
 	loop           decoder             // nil except for a loop, of which the field flow only encodes the states
+	servesState    bool                // Handler.State is set
 	hasEncode      bool                // Handler.Encode is set
 }
 
@@ -113,6 +118,8 @@ func (h *Handler[S]) untyped() *handler {
 		timeout: cmp.Or(h.Patience, 5*time.Second), hasEncode: h.Encode != nil}
 	if h.Table != nil {
 		untyped.useTable(served.Open[S](h.Table))
+	} else if h.State != nil {
+		untyped.useState(sealed.Open(h.State))
 	} else if h.Flow == nil {
 		untyped.loop = typedQueries[S]{h}
 	}

@@ -25,7 +25,7 @@ const recordKeyHeader = "Persistence-Record-Key"
 
 // errNothingToServe is for a Handler without any of its required fields.
 var errNothingToServe = &statusError{status: http.StatusInternalServerError,
-	error: errors.New("the Handler has nothing to serve; set Module for a loop, Flow and Module for a flow, or Table for a job")}
+	error: errors.New("the Handler has nothing to serve; set State or Module for a loop, Flow and Module for a flow, or Table for a job")}
 
 // allPartitions stands for a request without ?partition=.
 const allPartitions = -1

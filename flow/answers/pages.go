@@ -76,6 +76,10 @@ func (h *handler) servePage(w http.ResponseWriter, r *http.Request) {
 		writeError(w, errNothingToServe)
 		return
 	}
+	if h.servesState {
+		writeError(w, errStateHasNoPages)
+		return
+	}
 	query, limit, err := parsePageQuery(r)
 	if h.servesWindows() && (query.Has("from") || query.Has("to")) {
 		err = errors.New("from and to: this route lists all windows of all keys; only the route for one key's windows selects by time")

@@ -47,6 +47,8 @@ func KindOf(hs []kgo.RecordHeader) Kind {
 		switch value := hs[i].Value; string(value) {
 		case string(KindEntry):
 			return KindEntry
+		case string(KindNamed):
+			return KindNamed
 		case string(KindCleanup), string(kindPosition):
 			return KindCleanup
 		case "":
@@ -58,6 +60,9 @@ func KindOf(hs []kgo.RecordHeader) Kind {
 	}
 	return KindSnapshot
 }
+
+// IsState reports whether a record of this kind has source offsets, and needs no other record.
+func (k Kind) IsState() bool { return k == KindSnapshot || k == KindNamed }
 
 func (k Kind) Header() kgo.RecordHeader { return kgo.RecordHeader{Key: KindHeader, Value: []byte(k)} }
 
@@ -86,12 +91,20 @@ func (id CollectionID) recordKey(prefix, subkey string) []byte {
 	return append(binary.BigEndian.AppendUint64(b, id.Generation), subkey...)
 }
 
-// ParseKey parses the key of a record whose kind is not KindSnapshot. The error matches ErrUnknownKind.
+// ParseKey parses the key of a record whose kind is not KindSnapshot. The value of a named state counts as an entry of a collection
+// without a generation. The error matches ErrUnknownKind.
 func ParseKey(kind Kind, key []byte) (id CollectionID, subkey string, err error) {
 	prefix := EntryPrefix
-	if kind == KindCleanup {
+	switch kind {
+	case KindEntry:
+	case KindCleanup:
 		prefix = CleanupPrefix
-	} else if kind != KindEntry {
+	case KindNamed:
+		if named, ok := ParseNamedKey(string(key)); ok {
+			return CollectionID{Key: named.Owner, Name: named.State}, named.ID, nil
+		}
+		return id, "", malformedKeyError(kind, key)
+	default:
 		return id, "", fmt.Errorf("%w %.64q in the record with key %.64q: a newer release wrote it; upgrade the library", ErrUnknownKind, kind, key)
 	}
 
@@ -103,11 +116,15 @@ func ParseKey(kind Kind, key []byte) (id CollectionID, subkey string, err error)
 	isComplete := hasPrefix && hasOwner && hasName && len(rest) >= generationBytes
 	hasStraySubkey := kind == KindCleanup && len(rest) > generationBytes
 	if !isComplete || hasStraySubkey {
-		return CollectionID{}, "", fmt.Errorf("%w: the key %.64q is not that of a record of kind %q", ErrUnknownKind, key, kind)
+		return CollectionID{}, "", malformedKeyError(kind, key)
 	}
 
 	generation := binary.BigEndian.Uint64([]byte(rest[:generationBytes]))
 	return CollectionID{Key: owner, Name: name, Generation: generation}, rest[generationBytes:], nil
+}
+
+func malformedKeyError(kind Kind, key []byte) error {
+	return fmt.Errorf("%w: the key %.64q is not that of a record of kind %q", ErrUnknownKind, key, kind)
 }
 
 // cutKeyField splits off a field that begins with its length, as a varint in its shortest encoding.

@@ -83,7 +83,7 @@ func (p *Inventory) Add(id Identity, r *kgo.Record, keepValue bool) error {
 		if r.Value != nil && len(collections) > 0 {
 			p.collectionsByKey[id.Key] = collections
 		}
-	case BelongsToPartition(r.Key):
+	case id.Kind == KindNamed, BelongsToPartition(r.Key):
 		// These belong to no collection.
 	case id.Kind == KindCleanup && r.Value == nil:
 		delete(p.cleanups, id.CollectionID)

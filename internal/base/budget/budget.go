@@ -22,6 +22,8 @@ func Default(memoryLimit uint64) int { return int(min(max(memoryLimit/4, MinByte
 //
 // Each stage has its own part, because a backlog fills whatever the earlier stages may take.
 type Budget struct {
+	Bytes int // the total
+
 	// FetchBytes is the memory for the fetch responses in flight, once they are decoded.
 	FetchBytes int
 	// Fetched is the memory for the records that wait for a poll.
@@ -39,7 +41,7 @@ type Budget struct {
 
 func New(bytes int) *Budget {
 	part := bytes / 16
-	return &Budget{FetchBytes: 2 * part, Fetched: Pool{capacity: 5 * part}, Work: Pool{capacity: 9 * part}}
+	return &Budget{Bytes: bytes, FetchBytes: 2 * part, Fetched: Pool{capacity: 5 * part}, Work: Pool{capacity: 9 * part}}
 }
 
 // FetchShare returns the memory for the next fetch of one input, and the total for all inputs of its module.

@@ -325,6 +325,11 @@ func (o *Outstanding) Unpolled() int {
 	return records + len(o.mu.unreturned)
 }
 
+// HasMore reports whether a poll can return records without waiting for a producer, as far as one input and the fetched records show.
+func (o *Outstanding) HasMore(input int) bool {
+	return o.Unpolled() > 0 || o.inputs.All[input].hasUntakenRecords()
+}
+
 // Full reports whether the limit is reached, so that Poll blocks.
 func (o *Outstanding) Full() bool {
 	_, full := o.oldestAndFull()

@@ -94,7 +94,10 @@ type Settings struct {
 	// WrapTick is WrapProcess for the function of each call of Module.OnTick. index counts those calls from 0.
 	WrapTick func(fn func(*kgo.Record) error, index int) func(*kgo.Record) error
 
-	// TickClock replaces the wall clock of the ticks, so that all runs of persistencetest.Check have the same ticks.
+	// WrapExpiry is WrapProcess for the expiries of each named state.
+	WrapExpiry func(fn func(r *kgo.Record, id string) error, state string) func(r *kgo.Record, id string) error
+
+	// TickClock replaces the wall clock of the ticks and deadlines, so that all runs of persistencetest.Check have the same ticks.
 	TickClock *TickClock
 }
 
@@ -109,7 +112,7 @@ type TickClock struct {
 // sets it, because a test's later events are ahead of the virtual clock. It is not in Settings, which a job replaces with its own.
 type PastUntil time.Time
 
-// TickObserver receives the *persistence.Module when it starts a loop with ticks. Package persistencetest sets it for every member,
+// TickObserver receives the *persistence.Module when it starts a loop with ticks or deadlines. Package persistencetest sets it for every member,
 // so it is not in Settings either.
 type TickObserver func(module any)
 

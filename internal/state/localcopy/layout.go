@@ -106,7 +106,7 @@ type Row struct {
 // inCollection reports whether the row is an entry or a cleanup record. Such rows are kept apart from the others,
 // and their tombstones are not kept, because they have no source offsets.
 func (r *Row) inCollection() bool {
-	return format.HasKeyPrefix(r.Key) && format.KindOf(r.Headers) != format.KindSnapshot
+	return format.HasKeyPrefix(r.Key) && !format.KindOf(r.Headers).IsState()
 }
 
 func (r *Row) size() int {

@@ -132,6 +132,10 @@ func (s *Set) load() error {
 			err = fmt.Errorf("%w: checkpoint %q cannot be decoded", store.ErrDamaged, key)
 			return false
 		}
+		if stored.Summary.hasMisplacedValues() {
+			err = fmt.Errorf("%w: without support for named states", errOtherLayout)
+			return false
+		}
 		id := int32(binary.BigEndian.Uint32(key[1:]))
 		s.addStored(id, stored)
 		return true

@@ -2,9 +2,11 @@ package localcopy
 
 import (
 	"bytes"
+	"cmp"
 	"hash/crc32"
 	"maps"
 	"slices"
+	"strings"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -39,6 +41,8 @@ type Summary struct {
 	// that this release cannot interpret.
 	HasCollections bool   `json:",omitempty"`
 	UnknownKind    string `json:",omitempty"`
+	// HasNamed is set by the first record of a named state; see unknownNamedKind.
+	HasNamed bool `json:",omitempty"`
 	// LiveKeys counts the keys with a value, until Estimated is set. SampledKeys counts those in the sample.
 	LiveKeys, SampledKeys int64
 	Estimated             bool
@@ -80,15 +84,33 @@ func (s *Summary) count(key []byte, delta int64) {
 	}
 }
 
-// addKind notes a row that is not a snapshot in HasCollections or UnknownKind.
+// unknownNamedKind is the UnknownKind of a copy with named states, so that a reader which does not know them refuses it. It is also
+// how that reader's own error begins. Such a reader drops HasNamed, and stores the values as entries, where no lookup finds them.
+const unknownNamedKind = `unknown record kind "named"`
+
+// HasUnknownKind reports whether this release cannot interpret some record.
+func (s *Summary) HasUnknownKind() bool {
+	return s.UnknownKind != "" && s.UnknownKind != unknownNamedKind
+}
+
+func (s *Summary) hasMisplacedValues() bool {
+	return !s.HasNamed && strings.HasPrefix(s.UnknownKind, unknownNamedKind)
+}
+
+// addKind notes a row that is not a snapshot in HasCollections, HasNamed or UnknownKind.
 func (s *Summary) addKind(row *Row) {
 	kind := format.KindOf(row.Headers)
 	if kind == format.KindSnapshot {
 		return
 	}
-	if _, _, err := format.ParseKey(kind, row.Key); err == nil {
+
+	switch _, _, err := format.ParseKey(kind, row.Key); {
+	case err == nil && kind == format.KindNamed:
+		s.HasNamed = true
+		s.UnknownKind = cmp.Or(s.UnknownKind, unknownNamedKind)
+	case err == nil:
 		s.HasCollections = true
-	} else if s.UnknownKind == "" {
+	case !s.HasUnknownKind():
 		s.UnknownKind = err.Error()
 	}
 }

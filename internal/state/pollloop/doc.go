@@ -23,8 +23,14 @@
 //	tick.go            a ticker follows the partition's time, and runs the ticks between two records
 //	tick_schedule.go   which tick is next
 //	tick_ends.go       how far the inputs reach at a time of the wall clock
-//	tick_run.go        a sweep that exceeds a transaction commits in parts
+//	tick_run.go        a large tick commits as one, or after a rehearsal in parts
 //	query.go           Module.Get and Partition.Page read the committed states
+//
+// Named states add these:
+//
+//	named.go            a call reads and writes the values of its key
+//	named_takeover.go   a renamed state is refused, and a dropped one is deleted
+//	expiry.go           a due value gets a call of its own
 //
 // # The other two ways
 //
@@ -38,5 +44,5 @@
 // The "progress list" is committed with an input's offset, and says which
 // records above that offset an earlier owner has begun or finished; see package progress.
 //
-// The subfolders have the order, the parked writes, the cached state and the key index of such programs' calls.
+// The subfolders have the order, the parked writes, the cached state, the key index and the deadlines of such programs' calls.
 package pollloop

@@ -3,6 +3,8 @@ package pollloop
 import (
 	"sync"
 	"sync/atomic"
+
+	"github.com/kafkafence/persistence/internal/kafka/placement"
 )
 
 // Loop is what the trackers of one module share. The zero value is ready for concurrent use.
@@ -13,6 +15,8 @@ type Loop struct {
 	ownerships   atomic.Int32 // the number of ownerships that have not ended
 	usesRecover  atomic.Bool  // the program has called Module.Recover
 	usesContexts atomic.Bool  // the program finds ownerships by their contexts, so a record's context ends with its ownership
+
+	misplaced placement.Prefixes // of the states that lie outside the partitions of their keys
 
 	warnings sync.Map       // the set of the messages that were passed to isFirstWarning
 	warned   hazardWarnings // which warnings of OrderChecks have been logged

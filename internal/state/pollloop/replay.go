@@ -46,8 +46,8 @@ func (a *AtomicCall) lookUpOwnStateIfUnlisted() error {
 	if err := t.awaitLookups(c.polled); err != nil {
 		return err
 	}
-	_, err := a.lookedUpStateLocked(c.key) // the function has returned, so no lock is needed
-	return err
+	index := a.useState(c.key)
+	return a.lookUpIfNeededLocked(&a.states[index]) // the function has returned, so no lock is needed
 }
 
 // findsReplay reports whether the writes of a call that has returned must be dropped. So must its error: a replay meets states that

@@ -3,7 +3,8 @@ package pollloop
 import (
 	"fmt"
 	"hash/crc32"
-	"time"
+	"math"
+	"slices"
 
 	"github.com/kafkafence/persistence/internal/format"
 )
@@ -18,18 +19,14 @@ import (
 //	sweep, 00:00     00:00, with one tick unfinished
 //	report, 00:00    00:00
 //	sweep, 00:05     00:05
+//
+// If the report is registered first, it precedes the sweep of 00:00. The sweep of 23:59 then runs before it, as it would without the jump.
 type schedule struct {
 	ticks []scheduledTick // in the order of their registration
 	clock format.TickClock
-
-	omitsSlow bool // the records are having their turn after a slow tick
 }
 
-type scheduledTick struct {
-	every    int64
-	load     float64 // the duration of its last run, as a share of its interval
-	slowRuns int     // how many of its last runs in a row were slow
-}
+type scheduledTick struct{ every int64 }
 
 // newSchedule continues from the clock of an earlier owner. If that owner had other ticks, it is unknown which of the present ones
 // have run for the clock's time, so none is left unfinished.
@@ -70,6 +67,9 @@ func (s *schedule) lastAt(t int64) (last int64) {
 	return last
 }
 
+// isDueBy reports whether a tick must run for the partition's time to reach t, or that time has yet to begin.
+func (s *schedule) isDueBy(t int64) bool { return s.lastAt(t) > s.clock.Time }
+
 // firstAfter returns the time of the first tick after t. It reads only the intervals, so any goroutine may call it.
 func (s *schedule) firstAfter(t int64) (first int64) {
 	for i := range s.ticks {
@@ -83,23 +83,17 @@ func (s *schedule) firstAfter(t int64) (first int64) {
 // begin returns the next tick that must run for the partition's time to reach target, and moves the clock to that tick's time.
 // The tick stays unfinished until the caller sets the clock to the result of finished.
 func (s *schedule) begin(target int64) (tick int, isDue bool) {
-	for {
-		if s.clock.Unfinished == 0 {
-			at := s.firstDue(target)
-			if at == 0 {
-				return 0, false
-			}
-			s.clock.Time = at
-			s.clock.Unfinished = int64(len(s.ticksAt(at)))
+	if s.clock.Unfinished == 0 {
+		at := s.firstDue(target)
+		if at == 0 {
+			return 0, false
 		}
-
-		ticks := s.ticksAt(s.clock.Time)
-		tick = ticks[len(ticks)-int(s.clock.Unfinished)]
-		if !s.omits(tick) {
-			return tick, true
-		}
-		s.clock = s.finished()
+		s.clock.Time = s.catchUpBefore(at, math.MaxInt64)
+		s.clock.Unfinished = int64(len(s.ticksAt(s.clock.Time)))
 	}
+
+	ticks := s.ticksAt(s.clock.Time)
+	return ticks[len(ticks)-int(s.clock.Unfinished)], true
 }
 
 // finished returns the clock after the tick that begin has returned.
@@ -115,8 +109,7 @@ func (s *schedule) firstDue(target int64) (first int64) {
 		earliest := int64(0)
 		for i := range s.ticks {
 			at := s.ticks[i].lastAt(target)
-			isDue := at > s.clock.Time && !s.omits(i)
-			if isDue && (earliest == 0 || at < earliest) {
+			if at > s.clock.Time && (earliest == 0 || at < earliest) {
 				earliest = at
 			}
 		}
@@ -130,26 +123,43 @@ func (s *schedule) firstDue(target int64) (first int64) {
 	}
 }
 
-// minSlowRuns keeps a single long sweep, or a pause of the process, from suspending a tick. On a backlog, the records' turn can
-// span hours of the partition's time.
-const minSlowRuns = 2
-
-func (s *schedule) omits(tick int) bool { return s.omitsSlow && s.ticks[tick].slowRuns >= minSlowRuns }
-
-// noteDuration records how long a tick has taken, and reports whether its last minSlowRuns runs were slow. A run is slow if the ticks
-// together leave the records no time, and this one takes more than an equal share. A single tick is thus slow if it takes longer than its interval.
-func (s *schedule) noteDuration(tick int, took time.Duration) (isSlow bool) {
-	k := &s.ticks[tick]
-	k.load = float64(took) / float64(time.Duration(k.every)*time.Millisecond)
-
-	total := 0.0
-	for i := range s.ticks {
-		total += s.ticks[i].load
+// catchUpBefore returns the time of the next tick, if the ticks of the time at are due. That is earlier if one of them follows a tick with a
+// longer interval, and has not run for its previous multiple. Only intervals below maxEvery count, so that the steps back end.
+func (s *schedule) catchUpBefore(at, maxEvery int64) int64 {
+	var longest, behind int64 // two intervals
+	for _, i := range s.ticksAt(at) {
+		every := s.ticks[i].every
+		if every < min(longest, maxEvery) && at-every > s.clock.Time {
+			behind = max(behind, every)
+		}
+		longest = max(longest, every)
 	}
-	if total > 1 && k.load > 1/float64(len(s.ticks)) {
-		k.slowRuns++
-	} else {
-		k.slowRuns = 0
+
+	if behind == 0 {
+		return at
 	}
-	return k.slowRuns >= minSlowRuns
+	return s.catchUpBefore(at-behind, behind)
+}
+
+// witnesses is the number of following records that confirmedTime needs.
+const witnesses = 2
+
+// confirmedTime returns the time to which a record's timestamp advances a partition that has reached a time. later has the timestamps of
+// the following records. One record from a fast clock is outvoted, and one from a slow clock is ignored. With 10:20 reached:
+//
+//	timestamp   later          result
+//	10:45       10:21, 10:22   10:21, because its clock is fast
+//	10:45       10:21, 10:46   10:45, because the next clock is slow
+//	10:45       10:21          10:21
+//	10:45       10:15          10:45, because the next record is late anyway
+func confirmedTime(reached, timestamp int64, later []int64) int64 {
+	isOneLateRecord := len(later) == 1 && later[0] < reached
+	if len(later) == 0 || isOneLateRecord || slices.Max(later) >= timestamp {
+		return timestamp
+	}
+
+	if earliest := slices.Min(later); earliest >= reached {
+		return earliest
+	}
+	return slices.Max(later)
 }

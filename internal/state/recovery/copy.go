@@ -263,8 +263,8 @@ func (p *Partition) checkCopy(ctx context.Context, copied localcopy.Summary, wit
 	summary := copied.Headers
 	summary.Kinds = snapshotlog.Kinds{HasCollections: copied.HasCollections}
 
-	refusesCollections := copied.HasCollections && !withCollections
-	if copied.UnknownKind != "" || refusesCollections || p.isAheadOfInputs(ctx, &summary) {
+	hasUnusableKind := copied.HasUnknownKind() || (copied.HasCollections && !withCollections) || (copied.HasNamed && withCollections)
+	if hasUnusableKind || p.isAheadOfInputs(ctx, &summary) {
 		var err error
 		summary, err = p.NewReader().Scan(ctx, offsets.NoPosition)
 		if err != nil {

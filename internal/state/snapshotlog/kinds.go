@@ -9,6 +9,7 @@ import (
 // Kinds records which kinds of records, other than snapshots, a partition has had since its last rebuild.
 type Kinds struct {
 	HasCollections bool  // an entry or a cleanup record, or the tombstone of one
+	HasNamed       bool  // a value of a named state, or its tombstone
 	Unknown        error // describes the first record that this release cannot interpret
 }
 
@@ -24,7 +25,8 @@ func (k *Kinds) Add(rec *kgo.Record) (kind format.Kind, known bool) {
 	case rec.Value == nil && format.IsRebuild(rec.Headers):
 		*k = Kinds{} // a rebuild deletes all earlier records, whatever their kind
 	case err == nil:
-		k.HasCollections = k.HasCollections || kind != format.KindSnapshot
+		k.HasCollections = k.HasCollections || !kind.IsState()
+		k.HasNamed = k.HasNamed || kind == format.KindNamed
 	case k.Unknown == nil:
 		k.Unknown = err
 	}

@@ -195,7 +195,7 @@ func (s *Summary) ContinuesTransaction(rec *kgo.Record) bool {
 	_, source, committable := format.SplitHeaders(rec.Headers)
 
 	// State that was moved to another input has entries too, but no offsets at all.
-	isOwnEntry := format.KindOf(rec.Headers) != format.KindSnapshot && s.Committable >= 0
+	isOwnEntry := !format.KindOf(rec.Headers).IsState() && s.Committable >= 0
 	return committable < 0 && (source >= 0 || isOwnEntry)
 }
 

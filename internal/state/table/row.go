@@ -11,11 +11,11 @@ import (
 
 // Row is the newest version of a key, in 48 bytes. The table's lock guards it.
 type Row struct {
-	data        []byte // the value, the headers, and the writer if there is one
+	data        []byte // the value and the headers; then the deadline and the writer, if there are any
 	source      int64
 	change      int64 // the number of the row's newest change; 0 if it has none
 	valueLength int32 // format.NilLength for a tombstone
-	writerInput uint8
+	hasDeadline bool
 	hasWriter   bool
 	isSettled   bool
 	isDropped   bool // the table no longer has the row
@@ -69,6 +69,9 @@ func newRowWith[Array any]() (*Row, []byte) {
 // instead, and gets new ones when it next changes.
 const maxCopiedData = 256
 
+// HasState reports whether the row is no tombstone. Call it only before Table.Load.
+func (r *Row) HasState() bool { return r.valueLength != format.NilLength }
+
 func (r *Row) isSmall() bool { return cap(r.data) <= maxCopiedData }
 
 // dataLength returns the length of Row.data for a version.
@@ -77,10 +80,16 @@ func dataLength(v *Version) int {
 	if v.Writer != 0 {
 		n += writerLength
 	}
+	if v.Deadline != 0 {
+		n += deadlineLength
+	}
 	return n
 }
 
-const writerLength = 8
+const (
+	writerLength   = 9 // the input, and the ID
+	deadlineLength = 8
+)
 
 // view fills v with the row's version, with which it then shares its bytes.
 func (r *Row) view(v *Version) {
@@ -92,8 +101,13 @@ func (r *Row) view(v *Version) {
 	}
 	if r.hasWriter {
 		at := len(rest) - writerLength
-		v.Writer = format.WriterID(binary.LittleEndian.Uint64(rest[at:]))
-		v.WriterInput = r.writerInput
+		v.Writer = format.WriterID(binary.LittleEndian.Uint64(rest[at+1:]))
+		v.WriterInput = rest[at]
+		rest = rest[:at]
+	}
+	if r.hasDeadline {
+		at := len(rest) - deadlineLength
+		v.Deadline = int64(binary.LittleEndian.Uint64(rest[at:]))
 		rest = rest[:at]
 	}
 	if len(rest) > 0 {
@@ -103,10 +117,14 @@ func (r *Row) view(v *Version) {
 
 // size returns the Size of the row's version.
 func (r *Row) size() int {
+	size := len(r.data)
 	if r.hasWriter {
-		return len(r.data) - writerLength + writersBytes
+		size += writersBytes - writerLength
 	}
-	return len(r.data)
+	if r.hasDeadline {
+		size += deadlineBytes - deadlineLength
+	}
+	return size
 }
 
 // set copies v into the row. It overwrites the row's bytes if they are about the right size, so those must not be shared.
@@ -114,7 +132,7 @@ func (r *Row) set(v *Version) {
 	r.source = v.Source
 	r.isSettled = v.IsSettled
 	r.hasWriter = v.Writer != 0
-	r.writerInput = v.WriterInput
+	r.hasDeadline = v.Deadline != 0
 	r.valueLength = int32(len(v.Value))
 	if v.Value == nil {
 		r.valueLength = format.NilLength
@@ -130,7 +148,10 @@ func (r *Row) set(v *Version) {
 	if v.Headers != nil {
 		r.data = append(r.data, v.Headers...)
 	}
+	if r.hasDeadline {
+		r.data = binary.LittleEndian.AppendUint64(r.data, uint64(v.Deadline))
+	}
 	if r.hasWriter {
-		r.data = binary.LittleEndian.AppendUint64(r.data, uint64(v.Writer))
+		r.data = binary.LittleEndian.AppendUint64(append(r.data, v.WriterInput), uint64(v.Writer))
 	}
 }

@@ -15,6 +15,9 @@ type Version struct {
 	Source  int64  // the source offset of the primary input
 	Headers []byte // from format.AppendHeaders; nil without headers
 
+	// Deadline is zero unless the version is a value of a named state that expires. Headers lacks those of format.AppendNamedHeaders.
+	Deadline int64
+
 	// Writer is zero unless a record of another key has written the version. It stands for the format.WritersHeader, which
 	// Headers then lacks; see AllHeaders.
 	Writer      format.WriterID
@@ -31,20 +34,27 @@ var Absent = Version{Source: offsets.NoPosition, IsSettled: true}
 // Stored returns the version of a snapshot in the log or in a local store. It retains value.
 func Stored(value []byte, source int64, headers []kgo.RecordHeader) Version {
 	v := Version{Value: value, Source: max(source, offsets.NoPosition)}
+	headers, v.Deadline = format.CutNamedHeaders(headers)
 	if len(headers) > 0 {
 		v.Headers = format.AppendHeaders(nil, headers)
 	}
 	return v
 }
 
-// writersBytes is the usual size of a format.WritersHeader.
-const writersBytes = 64
+// The usual sizes of the headers that Writer and Deadline stand for.
+const (
+	writersBytes  = 64
+	deadlineBytes = 32
+)
 
 // Size returns about how many bytes the value and the headers have in the snapshot topic.
 func (v *Version) Size() int {
 	size := len(v.Value) + len(v.Headers)
 	if v.Writer != 0 {
 		size += writersBytes
+	}
+	if v.Deadline != 0 {
+		size += deadlineBytes
 	}
 	return size
 }
@@ -58,7 +68,7 @@ func (v *Version) OwnHeaders() []kgo.RecordHeader {
 	return fields.Headers()
 }
 
-// AllHeaders returns the headers that the version has in the snapshot topic. inputs has the names of the inputs in those headers.
+// AllHeaders is OwnHeaders with that header. inputs has the names of the inputs in those headers.
 func (v *Version) AllHeaders(inputs []string) []kgo.RecordHeader {
 	if v.Writer == 0 {
 		return v.OwnHeaders()
@@ -90,8 +100,8 @@ type Copy struct {
 	Key []byte
 	Version
 
-	// OmitsValue is set before the read. It leaves out the key, and makes the value empty unless that is nil.
-	OmitsValue bool
+	// These are set before the read. OmitsValue also leaves out the key, and makes the value empty unless that is nil.
+	OmitsKey, OmitsValue bool
 }
 
 // Fill copies a key and its version.
@@ -108,6 +118,9 @@ func (c *Copy) Fill(key []byte, v *Version) {
 		return
 	}
 
+	if c.OmitsKey {
+		key = nil
+	}
 	both := make([]byte, len(key)+len(v.Value)) // saves an allocation
 	c.Key = both[:copy(both, key):len(key)]
 	if v.Value != nil {

@@ -74,15 +74,15 @@ var layers = []layer{
 	}},
 	{dir: "store"},
 	{dir: "internal/state", levels: [][]string{
-		{"flowmeta", "keyindex", "keyorder", "ownerctx", "perkey", "progress", "rowcache", "snapshotcache", "snapshotlog", "spread", "table", "tombstones"},
+		{"deadlines", "flowmeta", "keyindex", "keyorder", "ownerctx", "perkey", "progress", "rowcache", "snapshotcache", "snapshotlog", "spread", "table", "tombstones"},
 		{"clientset", "commit", "localcopy", "parked", "reconcile", "topics"},
 		{"consumer", "extension", "group", "inspect", "validate"},
 		{"bounded", "ownership", "standby"},
 		{"pollloop", "recovery"},
 		{"watchdog"},
 	}},
-	{dir: "."}, // the root package alone
 	{dir: "internal/values", only: []string{"internal/base", "internal/format"}},
+	{dir: "."}, // the root package alone
 	{dir: "internal/engine", levels: [][]string{
 		{"arrival", "limits", "wording"},
 		{"align", "entries", "lateness", "ledger", "link", "missingrows", "partitionapi", "retention", "timing", "viewrows", "watermark"},

@@ -1,4 +1,4 @@
-// Package flowmeta contains the fields of the commit metadata that belong to the engine of flows and jobs. The takeover and the commit
+// Package flowmeta contains the fields of the commit metadata that belong to a loop, or to the engine of flows and jobs. The takeover and the commit
 // only carry them, so a new field changes neither.
 //
 // The engine sets a field before it submits the records that depend on it. A transaction reads all fields at once, after it has
@@ -39,6 +39,7 @@ func (f *Fields) Inherit(previous format.Metadata) {
 	f.current.grace = previous.Grace
 	f.current.backfill = previous.Backfill
 	f.current.hasLinks = previous.HasLinks
+	f.current.states = previous.States
 
 	f.committedTimers = previous.Timers
 	f.current.timers = previous.Timers
@@ -92,6 +93,22 @@ func (f *Fields) SetHasLinks(hasLinks bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.current.hasLinks = hasLinks
+}
+
+// States returns format.Metadata.States, which must not be modified.
+func (f *Fields) States() []string {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.current.states
+}
+
+func (f *Fields) SetStates(hashes []string) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if !slices.Equal(f.current.states, hashes) {
+		f.current.states = hashes
+		f.current.changes++
+	}
 }
 
 func (f *Fields) Timers() format.TimerClock {
@@ -297,6 +314,7 @@ type Values struct {
 	need     format.TimeNeed
 	missing  format.MissingRows
 	backfill format.Backfill
+	states   []string
 	changes  int  // counts those changes
 	isStaged bool // backfill is from Fields.StageBackfill
 
@@ -333,6 +351,7 @@ func (s *Values) CopyTo(m *format.Metadata) {
 	m.Missing = s.missing
 	m.Backfill = s.backfill
 	m.HasLinks = s.hasLinks
+	m.States = s.states
 }
 
 // CopyInputTo sets the fields of one input, for a commit of the given offset.

@@ -104,6 +104,8 @@ type Cursor struct {
 	from   string // the lowest key that is left
 	hasRun bool   // Next has been called
 
+	isOfNamed bool // otherwise it skips the values of named states
+
 	// The remaining fields are for the store.
 	page      []Row         // its next rows
 	pageFrom  string        // where the page after that begins
@@ -115,6 +117,13 @@ type Cursor struct {
 func NewCursor(prefix, after string) Cursor {
 	return Cursor{prefix: prefix, from: max(prefix, successor(after))}
 }
+
+// NewNamedCursor returns a cursor for the values of named states that have a prefix.
+func NewNamedCursor(prefix string) Cursor {
+	return Cursor{prefix: prefix, from: prefix, isOfNamed: true}
+}
+
+var namedEnd = string(format.PrefixEnd([]byte(format.NamedPrefix)))
 
 // end returns a key above all that the cursor has passed, and if possible above all with its prefix.
 func (c *Cursor) end() string {
@@ -153,6 +162,14 @@ func (x *Index) Next(c *Cursor, lookUp func(key string) (hasState bool, err erro
 				x.addGap(start, c.end())
 			}
 			return false, nil
+		}
+
+		if format.IsNamedKey(row.Key) && !c.isOfNamed {
+			if isWorthGap {
+				x.addGap(start, row.Key)
+			}
+			start, c.from = namedEnd, namedEnd
+			continue
 		}
 
 		c.from = successor(row.Key)
