@@ -77,7 +77,7 @@ var (
 	// You may write several times after one Recover. The module does not check writes to keys that the record
 	// has not recovered, or records that were already done when Recover was called. A handler can therefore keep
 	// using the context of a finished record, for example to delete an expired key. A concurrent update of the key can
-	// overwrite such a write. For the atomic loops, see docs/loop/ticks.md#forgetting-idle-keys.
+	// overwrite such a write. For the atomic loops, see docs/loop/states.md#forgetting-idle-keys.
 	//
 	// A handler may process further records while its last Write or Apply is in flight, under these rules:
 	//

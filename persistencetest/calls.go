@@ -36,7 +36,7 @@ type recordID struct {
 type tickID struct {
 	partition int32
 	time      int64
-	index     int
+	name      string
 }
 
 func idOf(record *kgo.Record) recordID {
@@ -54,10 +54,9 @@ func (c *callInterceptor) call(fn func(*kgo.Record) error, record *kgo.Record) e
 	return c.callAndHold(ctx, id, func() error { return fn(record) })
 }
 
-// callTick is call for the function of a tick. index tells apart the ticks of the same time.
-func (c *callInterceptor) callTick(fn func(*kgo.Record) error, tick *kgo.Record, index int) error {
-	id := tickID{tick.Partition, tick.Timestamp.UnixMilli(), index}
-	return c.callAndHold(tick.Context, id, func() error { return fn(tick) })
+// callTick is call for the function of a tick or an expiry. name tells apart those of the same time.
+func (c *callInterceptor) callTick(tick *kgo.Record, name string, call func() error) error {
+	return c.callAndHold(tick.Context, tickID{tick.Partition, tick.Timestamp.UnixMilli(), name}, call)
 }
 
 func (c *callInterceptor) callAndHold(ctx context.Context, id any, call func() error) error {

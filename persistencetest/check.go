@@ -52,7 +52,7 @@ type Service struct {
 	// Faults delay events, so a wall-clock timer that is due between two events can fire in a different
 	// order. Make all timers due after the last event, or use [Bubble].
 	//
-	// For a service with ticks, set Rest to the longest deadline or interval that should pass after the last event. It
+	// For a loop with ticks or deadlines, set Rest to the longest deadline or interval that should pass after the last event. It
 	// then costs no CPU time; see [Check].
 	Rest time.Duration
 	// Equal reports whether two output records are equivalent. The default compares keys and values.
@@ -135,14 +135,14 @@ func (s Service) validate() error {
 // If record keys share a state, ProcessAtomically can also repeat a call without a fault. Only the last call takes effect in Kafka, but
 // Service.External shows the effects of all.
 //
-// # Ticks
+// # Ticks and deadlines
 //
-// With [persistence.Module.OnTick], every run has the same ticks, however long its faults take. Until the last event is produced,
+// Every run of a loop has the same ticks and expiries, however long its faults take. Until the last event is produced,
 // only the timestamps of the events advance a partition's time. That time then jumps to the latest timestamp, or to the start of
 // the virtual clock if that is later. With Service.Rest, it jumps further, by Rest plus an hour. The hour covers the scenario's own
 // duration, in case a call counts a deadline from time.Now. A partition without events has no ticks.
 //
-// Check crashes a member before each tick returns, as for a record. It logs a tick function that never runs. It skips the
+// Check crashes a member before each tick or expiry returns, as for a record. It logs a function that never runs. It skips the
 // offset reset, after which ticks can rightly be repeated or left out.
 //
 // # Jobs

@@ -97,8 +97,8 @@ type topicPartition struct {
 // Later events do not move the clock; use time.Sleep to reach a wall-clock timer or an idle timeout. They count as being in the
 // future only if they are more than a year after that first date.
 //
-// The ticks of [persistence.Module.OnTick] follow the timestamps of the events, and the virtual clock once a partition has caught up.
-// So produce a dated backlog in one call. To reach a later tick, call time.Sleep and then [Cluster.Settle]. To skip days at no
+// A loop's ticks and deadlines follow the timestamps of the events, and the virtual clock once a partition has caught up.
+// So produce a dated backlog in one call. To reach a later tick or deadline, call time.Sleep and then [Cluster.Settle]. To skip days at no
 // cost, stop the members during the sleep; as after any downtime, only the last multiple of each interval then gets a tick.
 func Bubble(t *testing.T, partitions int32, test func(c *Cluster)) {
 	t.Helper()
@@ -457,6 +457,8 @@ func (c *Cluster) snapshotTopic(s step) string {
 // State returns the latest committed snapshot value of each key, as encoded by the service. Deleted
 // keys are omitted. For a key's collections, see [Cluster.Entries].
 //
+// The value of a [persistence.State] has a key such as hold["tea"], and that of its Sub("r17") has the key hold["tea"]["r17"].
+//
 // For a job, the result has the keys of all steps, each as JOB.STEP/KEY. If several partitions have a state with the
 // same key, the result has that of the highest partition; [Cluster.Read] returns the snapshots of all of them.
 func (c *Cluster) State() map[string]string {
@@ -512,11 +514,11 @@ func (c *Cluster) readStateOf(s step, state map[string]string, entries map[strin
 			}
 			require.NoError(c.env, err, "reading partition %d of %s", partition, topic)
 			switch {
-			case id.Kind != format.KindSnapshot:
+			case !id.Kind.IsState():
 			case !format.HasState(r.Value, r.Headers):
-				delete(values, id.Key)
+				delete(values, stateName(r))
 			default:
-				values[id.Key] = string(r.Value)
+				values[stateName(r)] = string(r.Value)
 			}
 		}
 		for key, value := range values {
@@ -528,12 +530,20 @@ func (c *Cluster) readStateOf(s step, state map[string]string, entries map[strin
 	}
 }
 
+// stateName returns the key under which Cluster.State lists a snapshot.
+func stateName(r *kgo.Record) string {
+	if named, ok := format.ParseNamedKey(string(r.Key)); ok {
+		return named.String()
+	}
+	return string(r.Key)
+}
+
 // readStateByPartition returns the values of a loop's states, each under its key and partition.
 func (c *Cluster) readStateByPartition(s step) map[string]string {
 	c.env.Helper()
 	state := make(map[string]string)
 	for _, r := range c.Read(c.snapshotTopic(s)) {
-		name := fmt.Sprintf("%s (partition %d)", r.Key, r.Partition)
+		name := fmt.Sprintf("%s (partition %d)", stateName(r), r.Partition)
 		if r.Value == nil {
 			delete(state, name)
 		} else {

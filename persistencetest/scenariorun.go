@@ -38,7 +38,7 @@ type scenarioRun struct {
 
 	tickClock   *extension.TickClock
 	allProduced chan struct{} // closed after the last event
-	tickHasRun  sync.Map      // a bool for the index of each tick
+	tickHasRun  sync.Map      // a bool for each function of OnTick and OnExpiry
 
 	log         *kit.LogRecorder      // shared by all members
 	calledAPI   atomic.Int32          // a value of apiOfMethod, once a member has called that method
@@ -94,11 +94,15 @@ func (r *scenarioRun) startWith(calls *callInterceptor, more ...persistence.Opti
 	wrapTick := func(fn func(*kgo.Record) error, index int) func(*kgo.Record) error {
 		return r.wrapTick(calls, fn, index)
 	}
+	wrapExpiry := func(fn func(*kgo.Record, string) error, state string) func(*kgo.Record, string) error {
+		return r.wrapExpiry(calls, fn, state)
+	}
+	settings := extension.Settings{WrapProcess: wrap, WrapTick: wrapTick, WrapExpiry: wrapExpiry, TickClock: r.tickClock}
 	overrides := []persistence.Option{
 		persistence.Logger(r.log.Logger()),
 		persistence.RevokeTimeout(0),
 		persistence.RecoveryStallTimeout(3 * time.Minute),
-		partitionapi.Option(extension.Settings{WrapProcess: wrap, WrapTick: wrapTick, TickClock: r.tickClock}), // a job replaces these settings with its own
+		partitionapi.Option(settings), // a job replaces these settings with its own
 	}
 
 	return r.Start(func(ctx context.Context, opts ...persistence.Option) error {

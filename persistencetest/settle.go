@@ -30,11 +30,11 @@ import (
 // let it elapse. It also does not wait for a rekeyed topic's time to pass the wall clock plus
 // flow.Spec.MaxClockSkew.
 //
-// # Ticks
+// # Ticks and deadlines
 //
-// If the members use [persistence.Module.OnTick], Settle also waits until every partition has run and committed the ticks that
-// are due: those that precede an event, and those up to the virtual time at which Settle was called. It does not wait for a later
-// tick, so call time.Sleep first to reach a deadline.
+// With [persistence.Module.OnTick] or [persistence.State.OnExpiry], Settle also waits until every partition has committed the ticks and
+// expiries that are due: those that precede an event, and those up to the virtual time at which Settle was called. It does not wait
+// for a later one, so call time.Sleep first to reach a deadline.
 //
 // # Jobs
 //
@@ -76,8 +76,9 @@ func (c *Cluster) settledCondition(members []*Member, tickTime time.Time) func()
 			return false
 		}
 
-		// The ticks come first, because they may emit to the inputs.
-		if !tickTime.IsZero() && !c.ticksHaveCommitted(members, tickTime) {
+		// The ticks come first, because they may emit to the inputs. They also come last, because an event may set a past deadline.
+		ticksAreDone := func() bool { return tickTime.IsZero() || c.ticksHaveCommitted(members, tickTime) }
+		if !ticksAreDone() {
 			return false
 		}
 
@@ -85,6 +86,9 @@ func (c *Cluster) settledCondition(members []*Member, tickTime time.Time) func()
 		ends, ok := c.eventsCommitted(steps, members)
 		if !ok || countRunning(members) == 0 {
 			return ok
+		}
+		if !ticksAreDone() {
+			return false
 		}
 		// A member that has not joined may be about to store another definition.
 		if steps[0].inJob() && (slices.ContainsFunc(members, (*Member).isStarting) || slices.ContainsFunc(steps, c.isBounded)) {

@@ -2,6 +2,7 @@ package persistencetest
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"testing/synctest"
 	"time"
@@ -9,10 +10,11 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/state/extension"
 )
 
-// This file lets Settle wait for the ticks of Module.OnTick, and gives every run of Check the same ticks.
+// This file lets Settle wait for a loop's ticks and expiries, and gives every run of Check the same ones.
 //
 // On a quiet topic, a partition's time follows the wall clock. A scenario that paused between an order and its payment would thus
 // expire the order, unlike a run without faults. So under Check only the events advance that time, until the last event is
@@ -50,23 +52,42 @@ func newTickClock(s Service, start time.Time, isSet <-chan struct{}) *extension.
 
 // wrapTick is extension.Settings.WrapTick for a member of the run.
 func (r *scenarioRun) wrapTick(calls *callInterceptor, fn func(*kgo.Record) error, index int) func(*kgo.Record) error {
-	r.tickHasRun.LoadOrStore(index, false)
+	name := fmt.Sprintf("call %d of OnTick", index+1)
+	r.tickHasRun.LoadOrStore(name, false)
 	return func(tick *kgo.Record) error {
-		r.tickHasRun.Store(index, true)
-		return calls.callTick(fn, tick, index)
+		r.tickHasRun.Store(name, true)
+		return calls.callTick(tick, name, func() error { return fn(tick) })
+	}
+}
+
+// wrapExpiry is extension.Settings.WrapExpiry for a member of the run.
+func (r *scenarioRun) wrapExpiry(calls *callInterceptor, fn func(*kgo.Record, string) error, state string) func(*kgo.Record, string) error {
+	name := fmt.Sprintf("OnExpiry of the state %q", state)
+	r.tickHasRun.LoadOrStore(name, false)
+	return func(expiry *kgo.Record, id string) error {
+		r.tickHasRun.Store(name, true)
+		value := format.NamedKey{State: state, Owner: string(expiry.Key), ID: id}
+		return calls.callTick(expiry, value.String(), func() error { return fn(expiry, id) })
 	}
 }
 
 func (r *scenarioRun) logUntestedTicks() {
 	r.Helper()
-	for index, hasRun := range r.tickHasRun.Range {
+	for name, hasRun := range r.tickHasRun.Range {
 		if hasRun == false {
-			r.Logf("the function of call %d of OnTick is NOT tested, because no tick is due; set Service.Rest to at least its interval", index.(int)+1)
+			r.Logf("the function of %s is NOT tested, because it is never due; set Service.Rest to at least its interval or deadline", name)
 		}
 	}
 }
 
-// hasTicks reports whether any member has started a loop with ticks.
+func isDueBy(h *persistence.TickHealth, until time.Time) bool {
+	if h.Next.IsZero() {
+		return h.Reason != "" // or else no value has a deadline
+	}
+	return !h.Next.After(until)
+}
+
+// hasTicks reports whether any member has started a loop with ticks or deadlines.
 func (c *Cluster) hasTicks() bool { return slices.ContainsFunc(c.members, (*Member).hasTicks) }
 
 func (m *Member) hasTicks() bool { return m.ticking.Load() != nil }
@@ -92,7 +113,7 @@ func (c *Cluster) ticksHaveCommitted(members []*Member, until time.Time) bool {
 			continue
 		}
 		for _, p := range m.ticking.Load().Health().Partitions {
-			isIdle := p.Stage == persistence.StageServing && p.Waiting == 0 && p.Tick != nil && p.Tick.Next.After(until)
+			isIdle := p.Stage == persistence.StageServing && p.Waiting == 0 && p.Tick != nil && !isDueBy(p.Tick, until)
 			// A partition with frequent ticks may never be idle.
 			isPast := commits.metadata(p.Topic, p.Partition).Ticks.Time > until.UnixMilli()
 			if isIdle || isPast {

@@ -94,7 +94,7 @@ func (h *house) apply(record *kgo.Record) error {
 // closeEnded announces the results of the partition's auctions that have ended. It compares their ends with the tick's time. On a
 // backlog, the wall clock would close an auction before its bids are read.
 //
-// Each tick reads all open auctions. For many states, use keys that sort by deadline, as in docs/loop/ticks.md#a-timeout.
+// Each tick reads all open auctions. For many states, give each a deadline instead, as in docs/loop/states.md#a-timeout.
 func (h *house) closeEnded(tick *kgo.Record) error {
 	for state, err := range h.module.Scan(tick.Context, nil) {
 		if err != nil {
