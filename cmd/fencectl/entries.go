@@ -23,7 +23,9 @@ has not deleted their records yet. The key's entries are loaded into memory.
 Integer subkeys are decimal, and string subkeys follow --key-format. Long subkeys and
 values are truncated, except with --format json, where the value is base64-encoded.
 
-The exit status is 1 if the key has no snapshot or the latest one is a tombstone.`,
+For the values of named states (Module.State), use fencectl get.
+
+The exit status is 1 if the key has neither a snapshot nor a named value.`,
 	required: []string{"snapshots"},
 	optional: []string{"collection", "limit", "key-format"},
 	usages:   map[string]string{"limit": "show at most N entries (default all)"},
@@ -41,7 +43,7 @@ type entryRow struct {
 
 func runEntries(ctx context.Context, s *session) error {
 	contents := make(map[int32]*format.Inventory)
-	snapshot, err := findSnapshot(ctx, s, func(id format.Identity, r *kgo.Record) error {
+	states, err := findStates(ctx, s, func(id format.Identity, r *kgo.Record) error {
 		if contents[r.Partition] == nil {
 			contents[r.Partition] = format.NewInventory()
 		}
@@ -53,6 +55,7 @@ func runEntries(ctx context.Context, s *session) error {
 	if err != nil {
 		return err
 	}
+	snapshot := states[0]
 	entries := contents[snapshot.Partition].Visible(string(s.key))
 	if len(entries) == 0 {
 		sizes, _ := collectionSizesOf(snapshot) // Add has parsed the same header

@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"context"
+	"strings"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
@@ -21,7 +22,8 @@ var historyCommand = command{
 	description: `Lists every version of a key that compaction has not removed, oldest first, up to the
 current high watermark. STATE is the status of the version's transaction: committed,
 aborted or open. Recovery and read_committed consumers see only committed versions.
-COLLECTIONS has the number of entries in each collection of that version.
+COLLECTIONS has the number of entries in each collection of that version. NAMED
+VALUE has the state and ID if the version belongs to a named state (Module.State).
 
 The exit status is 1 if the key has no versions.`,
 	required: []string{"snapshots"},
@@ -43,6 +45,7 @@ type versionRow struct {
 	Transactional     bool      `json:"transactional"`
 
 	Collections collectionSizes `json:"collections,omitempty"`
+	namedValue
 }
 
 // txnStatus is the status of the transaction that wrote a record. A non-transactional record counts
@@ -67,7 +70,7 @@ func runHistory(ctx context.Context, s *session) error {
 			return err
 		}
 		if found == 0 && len(versions) > 0 {
-			s.out.header("PARTITION", "LOG OFFSET", "TIME", "STATE", "SIZE", "SOURCE OFFSET", "COMMITTABLE OFFSET", "PRODUCER ID", "EPOCH", "COLLECTIONS")
+			s.out.header("PARTITION", "LOG OFFSET", "TIME", "STATE", "SIZE", "SOURCE OFFSET", "COMMITTABLE OFFSET", "PRODUCER ID", "EPOCH", "COLLECTIONS", "NAMED VALUE")
 		}
 		found += len(versions)
 		for _, v := range versions {
@@ -75,7 +78,8 @@ func runHistory(ctx context.Context, s *session) error {
 			if v.Tombstone {
 				size = "tombstone"
 			}
-			s.out.row(v, v.Partition, v.LogOffset, cli.FormatTime(v.Time), v.State, size, formatNumber(v.SourceOffset), formatNumber(v.CommittableOffset), formatNumber(v.ProducerID), formatNumber(int64(v.ProducerEpoch)), v.Collections)
+			name := orDash(strings.TrimSpace(v.StateName + " " + v.ID))
+			s.out.row(v, v.Partition, v.LogOffset, cli.FormatTime(v.Time), v.State, size, formatNumber(v.SourceOffset), formatNumber(v.CommittableOffset), formatNumber(v.ProducerID), formatNumber(int64(v.ProducerEpoch)), v.Collections, name)
 		}
 	}
 	if found == 0 {
@@ -102,7 +106,7 @@ func keyVersions(ctx context.Context, s *session, t kadm.TopicDetail, partition 
 
 		id, err := format.Identify(r)
 		formatErr = cmp.Or(formatErr, err)
-		if err != nil || id.Kind != format.KindSnapshot || id.Key != string(s.key) {
+		if err != nil || !id.Kind.IsState() || id.Key != string(s.key) {
 			return
 		}
 
@@ -119,6 +123,7 @@ func keyVersions(ctx context.Context, s *session, t kadm.TopicDetail, partition 
 			ProducerID:        r.ProducerID,
 			ProducerEpoch:     r.ProducerEpoch,
 			Transactional:     r.Attrs.IsTransactional(),
+			namedValue:        namedValueOf(r),
 		}
 		v.Collections, err = collectionSizesOf(r)
 		formatErr = cmp.Or(formatErr, err)

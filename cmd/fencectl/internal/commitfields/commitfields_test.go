@@ -74,6 +74,15 @@ func TestMergedTimesReopenNothing(t *testing.T) {
 	}
 }
 
+func TestARepartitionListsOnlyTheNamedStatesOfAllSources(t *testing.T) {
+	before := format.Metadata{States: []string{"kept", "old"}}
+	renamed := format.Metadata{States: []string{"kept", "new"}}
+	for _, sources := range [][]format.Metadata{{before, renamed}, {renamed, before}} {
+		require.Equal(t, []string{"kept"}, Repartition(Commits{Sources: sources}).States)
+	}
+	require.Equal(t, []string{"kept", "old"}, before.States)
+}
+
 func TestARepartitionRefusesFieldsThatItCannotKeep(t *testing.T) {
 	for field, want := range map[string]string{
 		"missing=1,4-4": "has 1 undecodable rows",

@@ -3,6 +3,7 @@ package commitfields
 import (
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/kafkafence/persistence/internal/format"
 )
@@ -60,6 +61,7 @@ func Repartition(from Commits) format.Metadata {
 	strictestGrace(&next, from)
 	latestKeptFrom(&next, from)
 	latestExpiry(&next, from)
+	commonStates(&next, from)
 
 	newestFormat(&next, from)
 	restartedBackfill(&next, from)
@@ -70,6 +72,17 @@ func newestFormat(next *format.Metadata, from Commits) {
 	for _, m := range from.Old {
 		next.Format = max(next.Format, m.Format)
 		next.JobFormat2 = next.JobFormat2 || m.JobFormat2
+	}
+}
+
+// commonStates lists only the named states that all sources list. A partition without values accepts a renamed state, and must not
+// hide the rename from a partition that receives values.
+func commonStates(next *format.Metadata, from Commits) {
+	for i, m := range from.Sources {
+		if i == 0 {
+			next.States = slices.Clone(m.States)
+		}
+		next.States = slices.DeleteFunc(next.States, func(hash string) bool { return !slices.Contains(m.States, hash) })
 	}
 }
 

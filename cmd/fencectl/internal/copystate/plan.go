@@ -377,7 +377,7 @@ func (p *Plan) scanPartition(ctx context.Context, part *partition) error {
 			return Refusal{commitfields.ErrCopyOfJob}
 		case r.Value == nil && strings.HasPrefix(id.Key, format.RekeyLanePrefix):
 			return Refusal{commitfields.ErrCopyOfChain}
-		case id.Kind != format.KindSnapshot:
+		case !id.Kind.IsState():
 			part.format = format.CollectionsFormat
 		}
 
@@ -419,15 +419,17 @@ func (p *Plan) scanPartition(ctx context.Context, part *partition) error {
 	}
 
 	maps.Copy(latest, tail)
-	for _, v := range latest {
+	keys := make(map[string]bool)
+	for key, v := range latest {
 		part.records = append(part.records, v.offset)
-		if v.isLive && v.kind == format.KindSnapshot {
-			part.keys++
+		if v.isLive && v.kind.IsState() {
+			keys[string(format.OwnerOf([]byte(key)))] = true
 		}
 		if v.isLive && v.kind == format.KindEntry {
 			part.entries++
 		}
 	}
+	part.keys = len(keys)
 	slices.Sort(part.records)
 	part.last = cluster.CloneSnapshot(last)
 	return nil

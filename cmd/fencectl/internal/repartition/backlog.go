@@ -273,8 +273,8 @@ func (p *Plan) isInState(partition int32, key string, offset int64) bool {
 	input := &p.partitions[partition]
 	list := input.progress
 	isUnstarted := list != nil && list.StatusOf(offset) == format.RecordUnstarted && offset >= list.UnlistedEnd
-	source, isAhead := input.sourcesAhead[key]
-	if isUnstarted || !isAhead || source.offset < offset {
+	source, isAhead := input.highestSources[key]
+	if isUnstarted || !isAhead || source < offset {
 		return false
 	}
 	p.client.Note("WARNING: the record at offset %d of partition %d is not copied, because the state of key %s has that offset or a later one. "+

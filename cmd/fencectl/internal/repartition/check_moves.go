@@ -57,16 +57,19 @@ func (p *Plan) scanSnapshots(ctx context.Context, partition int32) (factsByKey, 
 			return nil // its source offset belongs to the partition, and to no record key
 		}
 		_, source, _ := format.SplitHeaders(r.Headers)
-		if id.Kind == format.KindSnapshot {
-			snapshots, keysMatch = snapshots+1, keysMatch || recent[id.Key]
-			delete(input.sourcesAhead, id.Key)
-			if source >= input.resumeOffset() {
-				input.sourcesAhead[id.Key] = sourceAhead{offset: source, isTombstone: r.Value == nil}
-			}
+		if id.Kind == format.KindSnapshot { // a named value cannot have another key than its records
+			snapshots++
 			if namesOtherWriter(r, source) {
 				input.sharedKeys[id.Key] = true
 			}
 			states.add(r, source, input.resumeOffset())
+		}
+		if id.Kind.IsState() {
+			keysMatch = keysMatch || recent[id.Key]
+			delete(input.sourcesAhead, string(r.Key))
+			if source >= input.resumeOffset() {
+				input.sourcesAhead[string(r.Key)] = sourceAhead{offset: source, isTombstone: r.Value == nil}
+			}
 			if format.LastHeader(r.Headers, format.FlowTimers) != nil && !p.IsForecast { // the commits may have lost the timers' clock
 				p.UsesTime = true
 			}
@@ -95,6 +98,11 @@ func (p *Plan) scanSnapshots(ctx context.Context, partition int32) (factsByKey, 
 		p.addProblem("partition %d of %s belongs to a job's step that reads links, and such a step keeps its partition count, so no state has to move; start the job, which ignores the added partitions or says why it cannot",
 			partition, p.cfg.Snapshots)
 		return nil, nil
+	}
+	input.highestSources = make(map[string]int64)
+	for key, source := range input.sourcesAhead {
+		owner := string(format.OwnerOf([]byte(key)))
+		input.highestSources[owner] = max(input.highestSources[owner], source.offset)
 	}
 	p.hasAddedSnapshots = p.hasAddedSnapshots || len(liveInAdded) > 0
 	if position != nil && position.Value != nil {
@@ -164,7 +172,9 @@ func (p *Plan) checkSizes() {
 	}
 	if n := p.moves[largest].requiredLimit; n > 0 {
 		record := "the snapshot"
-		if p.moves[largest].kind != format.KindSnapshot {
+		if kind := p.moves[largest].kind; kind == format.KindNamed {
+			record = "a named value"
+		} else if kind != format.KindSnapshot {
 			record = "an entry"
 		}
 		p.addProblem("%s of key %s needs up to %d bytes when moved, but the limit of topic %s is %d: raise its max.message.bytes to %d or more, and retry",
@@ -203,8 +213,12 @@ func (p *Plan) checkInput(ctx context.Context, firstPartition int) error {
 // partitions, starting from empty state.
 func (p *Plan) checkTargets(ctx context.Context) error {
 	targets := make(map[int32]bool)
+	movingKeys := make(map[string]snapshotRef) // any snapshot or named value of each key
 	for _, record := range p.moves {
 		targets[record.target] = true
+		if record.kind.IsState() {
+			movingKeys[record.key] = record
+		}
 	}
 	for id := range targets {
 		input := p.partitions[id]
@@ -219,9 +233,15 @@ func (p *Plan) checkTargets(ctx context.Context) error {
 		conflicts := make(map[string]string) // moving key to the kind of record that it has here
 		err := p.client.ReadStable(ctx, p.snapshots, id, 0, func(r *kgo.Record) bool {
 			old, moves := p.moves[string(r.Key)]
+			sibling, keyMoves := movingKeys[string(format.OwnerOf(r.Key))]
+			hasArrivingSibling := !moves && keyMoves && sibling.target == id
 			switch {
+			case hasArrivingSibling && r.Value != nil && !input.mayBeMoved(r):
+				conflicts[string(r.Key)] = "a snapshot"
+			case hasArrivingSibling:
+				delete(conflicts, string(r.Key))
 			case !moves || old.partition == id:
-			case old.kind != format.KindSnapshot: // an interrupted move leaves copies of entries
+			case !old.kind.IsState(): // an interrupted move leaves copies of entries
 			case r.Value != nil:
 				conflicts[string(r.Key)] = "a snapshot"
 			case !isAdded && isDeletedSince(r, old):
@@ -235,11 +255,18 @@ func (p *Plan) checkTargets(ctx context.Context) error {
 			return err
 		}
 		for key, kind := range conflicts {
-			p.addProblem("key %s has a snapshot in partition %d of %s and %s in %d, where it restarted with empty state. %s", p.cfg.FormatKey([]byte(key)), p.moves[key].partition, p.cfg.Snapshots, kind, id, splitKeyAdvice)
+			old := movingKeys[string(format.OwnerOf([]byte(key)))]
+			p.addProblem("key %s has a snapshot in partition %d of %s and %s in %d, where it restarted with empty state. %s", p.cfg.FormatKey([]byte(old.key)), old.partition, p.cfg.Snapshots, kind, id, splitKeyAdvice)
 			break
 		}
 	}
 	return nil
+}
+
+// mayBeMoved reports whether an interrupted move may have written a record. Such a move can leave a key's named values in two partitions.
+func (in *inputPartition) mayBeMoved(r *kgo.Record) bool {
+	_, source, _ := format.SplitHeaders(r.Headers)
+	return in.locked && (source < 0 || source >= in.resumeOffset())
 }
 
 // isDeletedSince reports whether the service wrote the tombstone no earlier than the snapshot,
@@ -386,6 +413,6 @@ func (p *Plan) isFullyProcessed(partition int32, key string, offset int64) bool 
 		return false // the record at the source offset may have overtaken this record
 	}
 
-	source, ok := input.sourcesAhead[key]
-	return ok && offset <= source.offset
+	source, ok := input.highestSources[key]
+	return ok && offset <= source
 }

@@ -81,7 +81,8 @@ type inputPartition struct {
 	start, end int64       // log start offset and high watermark
 	scanFrom   int64       // first offset that checkRecords reads
 
-	sourcesAhead map[string]sourceAhead // of each key whose records may be redelivered
+	sourcesAhead   map[string]sourceAhead // of each snapshot or named value whose records may be redelivered, by its key in the snapshot topic
+	highestSources map[string]int64       // the highest offset in sourcesAhead for each key of the input
 
 	metadata        format.Metadata  // of the last commit
 	progress        *format.Progress // the commit's progress list, or nil
@@ -103,10 +104,10 @@ func (in *inputPartition) resumeOffset() int64 {
 	return in.committed.Offset
 }
 
-// snapshotRef locates the latest version of a snapshot, entry or cleanup record that must move.
+// snapshotRef locates the latest version of a snapshot, named value, entry or cleanup record that must move.
 type snapshotRef struct {
 	kind              format.Kind
-	key               string // the state's key, which decides the partition
+	key               string // the state's key or the named value's owner, which decides the partition
 	partition, target int32
 	offset            int64 // offset in the snapshot partition
 	sourceOffset      int64 // last input offset folded into the snapshot, or -1
@@ -363,14 +364,16 @@ func (p *Plan) Summary() []PartitionSummary {
 	for id := range summary {
 		summary[id].Partition, summary[id].ResumeOffset = int32(id), p.partitions[id].resumeOffset()
 	}
+	counted := make(map[string]bool) // a key can have several named values
 	for _, record := range p.moves {
 		target := &summary[record.target]
 		target.BytesIn += int64(record.size)
-		switch record.kind {
-		case format.KindSnapshot:
+		switch {
+		case record.kind.IsState() && !counted[record.key]:
+			counted[record.key] = true
 			summary[record.partition].KeysOut++
 			target.KeysIn++
-		case format.KindEntry:
+		case record.kind == format.KindEntry:
 			target.EntriesIn++
 		}
 	}

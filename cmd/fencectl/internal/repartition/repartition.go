@@ -35,6 +35,11 @@
 //
 // After a crash, the locks remain and each key is either moved or not, so the next run can resume.
 //
+// # Named states
+//
+// Each value of a named state moves like a snapshot, to the partition of the record key that owns the value. After a crash, some of a
+// key's values can be moved and others not, until the next run completes or undoes the move.
+//
 // # Collections
 //
 // Entries and cleanup records follow the key that they belong to. A key's entries may not fit one transaction, so
