@@ -61,6 +61,7 @@ var models = map[string]model{
 
 	"sequential": {false, keyedEvent, countToLimitOutput},
 	"reminders":  {false, keyedEvent, countOutput},
+	"named":      {false, keyedEvent, countOutput},
 
 	"tally":       {false, keyedEvent, countToLimitOutput},
 	"two-inputs":  {false, eventOfEitherInput, countToLimitOutput},
