@@ -13,17 +13,22 @@ import (
 
 // This file has the functions that the members pass to their loops. They record each call, whether or not it commits.
 
-// call is one call of a member's function, for a record or a tick.
+// call is one call of a member's function, for a record, a tick or an expiry.
 type call struct {
 	id       int // calls are numbered in the order in which they begin
 	script   *script
 	loop     loop
 	hasTicks bool // the member has them
+	expires  bool // the member has called OnExpiry
 	began    int64
 	isSilent bool // it has returned nil without an output
 
+	memberStart int64
+	expired     *expiry // nil unless the call is for an expiry
+
 	tick        int   // an index in features.ticks
 	tickTime    int64 // 0 for a record
+	isRepeat    bool  // the partition's previous call was for the same tick and time
 	ticklessEnd int   // no member without ticks has run between the call with this ID and this one
 }
 
@@ -33,6 +38,9 @@ func (c call) String() string {
 	subject := fmt.Sprintf("record %d", c.script.id)
 	if c.isTick() {
 		subject = fmt.Sprintf("tick %d for %s", c.tick, formatTime(c.tickTime))
+	}
+	if c.expired != nil {
+		subject = fmt.Sprintf("the expiry of %s for %s", c.expired.slot, formatTime(c.script.timestamp))
 	}
 	return fmt.Sprintf("call %d (%s in partition %d, at %s)", c.id, subject, c.script.partition, formatTime(c.began))
 }
@@ -47,9 +55,15 @@ func (r *run) callRecord(m *member, record *kgo.Record) error {
 
 	s, trouble := r.beginRecord(id)
 	c := &moduleCall{module: m.module, record: record, call: r.addCall(m, call{script: s})}
-	if err := s.call(c); err != nil {
+	if r.hasNamedStates {
+		err = callWithValues(r.seed, c.call, moduleValues{c, m.states})
+	} else {
+		err = s.call(c)
+	}
+	if err != nil {
 		return err
 	}
+
 	if r.recordsQuery {
 		r.query(c)
 	}
@@ -70,12 +84,20 @@ func (r *run) callTick(m *member, index int, record *kgo.Record) error {
 		r.env.Errorf("%v is in the future, or not for a multiple of %v", c.call, k.every)
 	}
 
-	c.afterOutput = func(count int) error { return r.disturbTick(record.Context, count) }
+	c.skipsPauses = r.mustBePrompt.Load()
+	c.afterOutput = func(count int) error { return r.takeTickTrouble(c.call, count).strike(record.Context) }
 	err := s.call(c)
 	if err == nil {
 		r.noteReturn(c)
 	}
 	return err
+}
+
+func (r *run) callExpiry(m *member, record *kgo.Record, expired expiry) error {
+	s := &script{id: int(mix(0, expired.value.Writer) % 1e6), partition: record.Partition, key: string(record.Key), timestamp: record.Timestamp.UnixMilli()}
+	c := &moduleCall{module: m.module, record: record, call: r.addCall(m, call{script: s, expired: &expired})}
+	c.afterOutput = func(count int) error { return r.takeTickTrouble(c.call, count).strike(record.Context) }
+	return callWithValues(r.seed, c.call, moduleValues{c, m.states})
 }
 
 // beginRecord returns a record's script, and the trouble of this call or nil.
@@ -105,11 +127,17 @@ func (r *run) addCall(m *member, c call) call {
 	c.id = len(r.calls)
 	c.loop = m.loop
 	c.hasTicks = m.hasTicks
+	c.expires = m.expires
+	c.memberStart = m.start
 	c.began = time.Now().UnixMilli()
 	c.ticklessEnd = r.ticklessEnd
 	if r.ticklessMembers > 0 {
 		c.ticklessEnd = c.id
 	}
+
+	previous := r.lastCalls[c.script.partition]
+	c.isRepeat = c.isTick() && c.tick == previous.tick && c.tickTime == previous.tickTime
+	r.lastCalls[c.script.partition] = c
 
 	r.calls = append(r.calls, c)
 	r.logf("beginning %v", c)

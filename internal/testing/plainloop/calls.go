@@ -21,6 +21,7 @@ type moduleCall struct {
 	record *kgo.Record
 	call   call
 
+	skipsPauses bool
 	lastRead    persistence.Snapshot
 	outputCount int                   // includes a dead letter
 	afterOutput func(count int) error // nil, or a disturbance in the middle of the call
@@ -38,7 +39,11 @@ func (c *moduleCall) deadLetter(cause string) error {
 	return c.module.DeadLetter(c.record, outputTopic, fmt.Errorf("%d %s", c.call.id, cause))
 }
 
-func (*moduleCall) pause(d time.Duration) { time.Sleep(d) }
+func (c *moduleCall) pause(d time.Duration) {
+	if !c.skipsPauses {
+		time.Sleep(d)
+	}
+}
 
 // bytesOrNil returns nil, which deletes a state, for the empty value.
 func bytesOrNil(value string) []byte {

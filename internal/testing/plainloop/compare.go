@@ -2,6 +2,7 @@ package plainloop
 
 import (
 	"cmp"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
@@ -22,7 +23,7 @@ type comparedPart struct {
 	outputs   int
 	mayRepeat []*effect // since the last offset reset: the records of the reset inputs that follow the partition's last snapshot
 
-	// These fields replace the others in a history with ticks.
+	// These fields replace the others in a history with ticks or named states.
 	covered []int64 // by input, an offset up to which the snapshots cover the records
 	resets  []reset
 }
@@ -43,7 +44,17 @@ func (r *run) fetchCommitted() func(*script) bool {
 // compare checks that each partition's results are those of the plain loop up to the last committed record. No member may run.
 func (r *run) compare() {
 	r.awaitEmptyGroup()
-	outputs := r.readOutputs()
+	if r.hasNamedStates {
+		r.difference = cmp.Or(r.difference, r.compareValues())
+		return
+	}
+
+	calls := r.copyCalls()
+	outputs := make(map[int32][]callOutput)
+	for _, o := range r.readOutputs() {
+		partition := calls[o.call].script.partition
+		outputs[partition] = append(outputs[partition], o)
+	}
 
 	for partition := range r.partitions {
 		states := r.env.Values(partition)
@@ -143,16 +154,77 @@ func (r *run) compareJournal(partition int32, isCommitted func(*script) bool, st
 	return j.finish(isCommitted, states)
 }
 
+// compareValues is compare for a history with named states. It starts from the beginning each time.
+func (r *run) compareValues() error {
+	calls := r.copyCalls()
+	byCall := make(map[int][]output)
+	var committed []call // in the order of their outputs
+	for _, o := range r.readOutputs() {
+		if byCall[o.call] == nil {
+			committed = append(committed, calls[o.call])
+		}
+		byCall[o.call] = append(byCall[o.call], o.output)
+	}
+
+	j := newValueJournal(r.History, r.scripts, r.note)
+	resets := make([][]reset, r.partitions) // those that the journal has yet to take
+	for partition := range r.compared {
+		r.compared[partition].covered = j.covered[partition]
+		resets[partition] = r.compared[partition].resets
+	}
+
+	for _, c := range committed {
+		partition := c.script.partition
+		for len(resets[partition]) > 0 && resets[partition][0].nextCall <= c.id {
+			j.addReset(partition, resets[partition][0].input)
+			resets[partition] = resets[partition][1:]
+		}
+		if err := j.add(c, byCall[c.id]); err != nil {
+			return fmt.Errorf("key %q differs from the plain loop: %v: %w", c.script.key, c, err)
+		}
+	}
+
+	stored := make(map[slot]storedValue)
+	for partition := range r.partitions {
+		for s, v := range r.readValues(partition) {
+			if r.partitionOf(s.key) != partition {
+				return fmt.Errorf("%s is in partition %d, which does not have its key's records", s, partition)
+			}
+			stored[s] = v
+		}
+	}
+	return j.finish(r.fetchCommitted(), stored)
+}
+
+// readValues returns the committed values of a partition's named states.
+func (r *run) readValues(partition int32) map[slot]storedValue {
+	values := make(map[slot]storedValue)
+	for _, record := range r.env.Read(r.env.State, partition) {
+		key, isNamed := format.ParseNamedKey(string(record.Key))
+		s := slot{key.Owner, key.State, key.ID}
+		if record.Value == nil {
+			delete(values, s)
+			continue
+		}
+
+		var stored storedValue
+		require.True(r.env, isNamed, "the state key %q", record.Key)
+		require.NoError(r.env, json.Unmarshal(record.Value, &stored.value))
+		_, stored.deadline = format.CutNamedHeaders(record.Headers)
+		values[s] = stored
+	}
+	return values
+}
+
 // callOutput is a committed output, with the ID of the call that has written it.
 type callOutput struct {
 	output
 	call int
 }
 
-// readOutputs returns the committed outputs by input partition.
-func (r *run) readOutputs() map[int32][]callOutput {
+// readOutputs returns the committed outputs of all partitions, in order.
+func (r *run) readOutputs() (outputs []callOutput) {
 	calls := r.copyCalls()
-	outputs := make(map[int32][]callOutput)
 	for _, record := range r.env.Read(outputTopic, 0) {
 		idText, cause, isDeadLetter := strings.Cut(header(record, format.ExceptionMessage), " ")
 		id, err := strconv.Atoi(cmp.Or(idText, header(record, callHeader)))
@@ -164,7 +236,7 @@ func (r *run) readOutputs() map[int32][]callOutput {
 			require.Equal(r.env, strconv.Itoa(s.id), string(record.Value), "the value of a dead letter")
 			o = deadLetterOf(s, cause)
 		}
-		outputs[s.partition] = append(outputs[s.partition], callOutput{o, id})
+		outputs = append(outputs, callOutput{o, id})
 	}
 	return outputs
 }

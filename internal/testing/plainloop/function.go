@@ -30,6 +30,8 @@ const (
 	maxEffects = 8
 	// sweepPadding enlarges the outputs of a sweep, so that a few states exceed smallTransaction.
 	sweepPadding = 600
+	// countKey is the key of the output of opEmitCount.
+	countKey = "count"
 )
 
 // These errors stand for statements of the function, and never leave it.
@@ -44,6 +46,7 @@ type interpreter struct {
 	script  *script
 	seen    uint32 // depends on all that the call has read
 	effects int
+	swept   int // the number of states that sweeps have deleted
 }
 
 // call is the function. Each of its values and decisions depends on all that it has read.
@@ -118,6 +121,8 @@ func (in *interpreter) apply(next step, state string) error {
 		return in.write(state, "")
 	case next.do == opAddToTotal && in.takeEffect():
 		return in.addToTotal()
+	case next.do == opEmitCount && in.swept > 0:
+		return in.world.emit(countKey, strconv.Itoa(in.swept))
 	case next.do == opEmit && in.takeEffect():
 		return in.world.emit(recordKeys[in.seen%uint32(len(recordKeys))], in.value())
 	}
@@ -189,6 +194,7 @@ func (in *interpreter) sweep(next step) error {
 			return nil
 		}
 
+		in.swept++
 		if err := in.write(state, ""); err != nil {
 			return err
 		}

@@ -4,7 +4,9 @@
 //
 // The function may scan. If it has ticks, their place among the records must also be one that Module.OnTick allows.
 //
-// The tests of package pebblestore run the same histories on Pebble.
+// The histories of NewWithValues have another function, which uses named states with random deadlines. Their plain loop runs for each key.
+//
+// The tests of package pebblestore run the same histories on Pebble, and those of fencectl add a repartition.
 package plainloop
 
 import (
@@ -14,6 +16,7 @@ import (
 	"testing"
 
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/store"
 )
 
@@ -29,6 +32,8 @@ const (
 type History struct {
 	// NewStore returns an empty local store. It is called only if HasStore is true.
 	NewStore func(testing.TB) store.Store
+	// Repartition moves the states after the input has grown. It needs a history of NewWithValues that has one input, and may be nil.
+	Repartition func(*kit.Env)
 
 	seed uint64
 	features
@@ -55,9 +60,12 @@ type features struct {
 	recordsQuery bool // each call ends with a query
 	ticks        []tick
 
-	// These features need ticks.
+	hasNamedStates bool // the function is a valueFunction, and each key has one partition
+	hasDeadlines   bool // needs hasNamedStates
+
+	// These features need ticks or deadlines.
 	hasWrongClocks     bool // some timestamps are in the past or the future
-	hasTicklessMembers bool // some members run ProcessSequentially without the ticks
+	hasTimelessMembers bool // some members run ProcessSequentially without the ticks or OnExpiry
 }
 
 // New returns the history of a seed.
@@ -92,11 +100,30 @@ func New(seed uint64) History {
 	}
 	if len(f.ticks) > 0 {
 		f.hasWrongClocks = r.IntN(2) == 0
-		f.hasTicklessMembers = r.IntN(3) == 0
+		f.hasTimelessMembers = r.IntN(3) == 0
 	}
 
 	newStore := func(testing.TB) store.Store { return store.Memory(cacheBudget(seed)) }
 	return History{NewStore: newStore, seed: seed, features: f}
+}
+
+// NewWithValues returns a history whose function uses named states. Most of these histories have deadlines.
+func NewWithValues(seed uint64) History {
+	h := New(seed)
+	h.sharesStates = false
+	h.recordsScan = false
+	h.recordsQuery = false
+	h.ticks = nil
+
+	r := rand.New(rand.NewPCG(seed, 2))
+	if r.IntN(2) == 0 {
+		h.loops = []loop{sequential}
+	}
+	h.hasNamedStates = true
+	h.hasDeadlines = slices.Contains(h.loops, sequential)
+	h.hasWrongClocks = h.hasDeadlines && r.IntN(2) == 0
+	h.hasTimelessMembers = h.hasDeadlines && r.IntN(4) == 0
+	return h
 }
 
 // cacheBudget gives every second history a cache that holds no state.
@@ -109,6 +136,12 @@ func cacheBudget(seed uint64) int64 {
 
 // HasStore reports whether the members have local stores.
 func (h History) HasStore() bool { return h.hasStore }
+
+// HasDeadlines reports whether values expire.
+func (h History) HasDeadlines() bool { return h.hasDeadlines }
+
+// Inputs returns the number of input topics.
+func (h History) Inputs() int { return h.inputs }
 
 // String lists the features.
 func (h History) String() string { return fmt.Sprintf("seed %d: %+v", h.seed, h.features) }

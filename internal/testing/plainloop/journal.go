@@ -110,7 +110,8 @@ func (j *journal) add(c call, committed []output) error {
 func (j *journal) try(c call, committed []output) *effect {
 	whole := newEffect(c.script, j.states)
 	_ = c.script.call(whole) // the methods of effect cannot fail without stopAfter
-	if !c.isTick() || !j.hasSmallTransactions || len(committed) == 0 {
+	mayHaveParts := c.isTick() && j.hasSmallTransactions && whole.isSweep()
+	if !mayHaveParts || len(committed) == 0 {
 		return whole
 	}
 

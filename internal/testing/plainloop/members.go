@@ -29,6 +29,9 @@ const (
 type member struct {
 	loop     loop
 	hasTicks bool
+	expires  bool // it calls OnExpiry
+	start    int64
+	states   map[string]*persistence.State[value] // by name
 	module   *persistence.Module
 	network  *kit.Network
 	store    store.Store // nil for none
@@ -39,29 +42,41 @@ type member struct {
 
 func (m *member) hasEnded() bool { return wait.IsClosed(m.ended) }
 
-// start adds a member with one of the history's loops to the group. It may lack the ticks.
+// start adds a member with one of the history's loops to the group. It may lack the ticks or the expiries.
 func (r *run) start() {
 	l := faketest.Pick(r.random, r.loops...)
 	if len(r.members) > 0 { // a second member has the other loop, if there are two
 		l = r.loops[(slices.Index(r.loops, r.members[0].loop)+1)%len(r.loops)]
 	}
 
-	isTickless := l != sequential || (r.hasTicklessMembers && r.random.IntN(3) == 0)
-	r.startMember(l, len(r.ticks) > 0 && !isTickless)
+	isTimeless := l != sequential || (r.hasTimelessMembers && r.random.IntN(3) == 0)
+	r.startMember(l, !isTimeless)
 }
 
-func (r *run) startMember(l loop, hasTicks bool) {
+// startMember adds a member. If usesTime is true, it has the history's ticks or expiries.
+func (r *run) startMember(l loop, usesTime bool) {
 	r.started++
 	log := r.log.Logger().With("member", r.started)
-	log.Info("test: starting", "loop", l, "ticks", hasTicks)
+	log.Info("test: starting", "loop", l, "uses_time", usesTime)
 
-	m := &member{loop: l, hasTicks: hasTicks, network: r.env.NewNetwork(), store: r.takeStore(), ended: make(chan struct{})}
+	m := &member{
+		loop:     l,
+		hasTicks: usesTime && len(r.ticks) > 0,
+		expires:  usesTime && r.hasDeadlines,
+		start:    time.Now().UnixMilli(),
+		network:  r.env.NewNetwork(),
+		store:    r.takeStore(),
+		ended:    make(chan struct{}),
+	}
 	m.network.SetRoundTrip(2 * time.Millisecond)
 	module, err := persistence.New(append(r.options(m), persistence.Logger(log))...)
 	require.NoError(r.env, err)
 
 	m.module = module
-	if hasTicks {
+	if r.hasNamedStates {
+		r.declareStates(m)
+	}
+	if m.hasTicks {
 		for index, k := range r.ticks {
 			module.OnTick(k.every, func(record *kgo.Record) error { return r.callTick(m, index, record) })
 		}
@@ -84,6 +99,20 @@ func (r *run) startMember(l loop, hasTicks bool) {
 	}()
 	r.env.Cleanup(func() { <-m.ended })
 	r.members = append(r.members, m)
+}
+
+func (r *run) declareStates(m *member) {
+	m.states = make(map[string]*persistence.State[value])
+	for _, name := range stateNames {
+		m.states[name] = m.module.State[value](name)
+		if !m.expires {
+			continue
+		}
+
+		m.states[name].OnExpiry(func(record *kgo.Record, id string, v value) error {
+			return r.callExpiry(m, record, expiry{slot{string(record.Key), name, id}, v})
+		})
+	}
 }
 
 // takeStore returns the store of an earlier member, with its outdated copies, or a new store.

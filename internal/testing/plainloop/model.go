@@ -42,6 +42,16 @@ func newEffect(s *script, before map[string]string) *effect {
 	return &effect{script: s, before: before, writes: make(map[string]string)}
 }
 
+// isSweep reports whether a whole call has written only in visits that have deleted their states.
+func (e *effect) isSweep() bool { return e.swept == len(e.outputs) }
+
+// hasLargeCount reports whether the call has sent the count of a sweep that exceeds smallTransaction.
+func (e *effect) hasLargeCount() bool {
+	isCount := func(o output) bool { return strings.HasPrefix(o.text, countKey+"=") }
+	isLarge := len(e.writes)*sweepPadding > smallTransaction
+	return isLarge && slices.ContainsFunc(e.outputs, isCount)
+}
+
 func (e *effect) applyTo(states map[string]string) {
 	maps.Copy(states, e.writes)
 	maps.DeleteFunc(states, func(_, value string) bool { return value == "" })

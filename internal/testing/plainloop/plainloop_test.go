@@ -20,12 +20,29 @@ var (
 
 // A seed does not fix the scheduling of goroutines, so use -count to repeat a failure.
 func TestBothLoopsEqualAPlainLoop(t *testing.T) {
+	wanted := []situation{repeatedCall, mixedGroup, repeatedOutputs, silentTick, simultaneousTicks, resumedSweep, ticklessOwner, largeCount}
+	for _, s := range []situation{unknownOutcome, resetBelowStates, hiddenVersion} {
+		wanted = append(wanted, s.under(sequential), s.under(atomically))
+	}
+	checkHistories(t, New, wanted)
+}
+
+func TestNamedStatesEqualAPlainLoopForEachKey(t *testing.T) {
+	wanted := []situation{mixedGroup, repeatedOutputs, expiryAtRecord, recordInTime, renewedValue, earlierDeadline}
+	for _, s := range []situation{unknownOutcome, resetBelowStates} {
+		wanted = append(wanted, s.under(sequential), s.under(atomically))
+	}
+	checkHistories(t, NewWithValues, wanted)
+}
+
+// checkHistories runs the seeds. Unless they are only a few, they must reach the wanted situations.
+func checkHistories(t *testing.T, newHistory func(seed uint64) History, wanted []situation) {
 	finished := 0
 	counts := make(map[situation]int)
 	for i := range faketest.Seeds(*seeds) {
 		seed := *firstSeed + i
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			reached, difference := New(seed).run(t)
+			reached, difference := newHistory(seed).run(t)
 			require.NoError(t, difference)
 
 			finished++
@@ -39,10 +56,6 @@ func TestBothLoopsEqualAPlainLoop(t *testing.T) {
 		return
 	}
 
-	wanted := []situation{repeatedCall, mixedGroup, repeatedOutputs, silentTick, simultaneousTicks, resumedSweep, ticklessOwner}
-	for _, s := range []situation{unknownOutcome, resetBelowStates, hiddenVersion} {
-		wanted = append(wanted, s.under(sequential), s.under(atomically))
-	}
 	for _, s := range wanted {
 		t.Logf("%d histories with %s", counts[s], s)
 		assert.Positive(t, counts[s], "histories with %s", s)

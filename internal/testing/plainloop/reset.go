@@ -68,7 +68,7 @@ func (r *run) resetOffsets() (isBelowStates bool) {
 			}
 
 			highest := countOf(scripts[:covered], input) // a higher offset could be an OffsetAhead
-			if len(r.ticks) > 0 {
+			if len(r.ticks) > 0 || r.hasNamedStates {
 				highest = part.covered[input]
 			}
 

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -45,11 +46,17 @@ const (
 	simultaneousTicks situation = "two ticks that commit for the same time"
 	resumedSweep      situation = "a sweep that commits under two owners"
 	ticklessOwner     situation = "an owner without ticks after an owner with ticks"
+	largeCount        situation = "a count from a variable, after deletions that exceed a transaction"
+
+	expiryAtRecord  situation = "an expiry at the very time of its key's next record"
+	recordInTime    situation = "a record that is processed after a deadline, but was written before it"
+	renewedValue    situation = "an expiry of a value that an expiry has stored"
+	earlierDeadline situation = "a deadline that replaces a later one"
 )
 
 func (s situation) under(l loop) situation { return s + " under " + situation(l) }
 
-// run takes the members through one history. The members' calls use only the fields below mu, and the log.
+// run takes the members through one history. The members' calls use only mustBePrompt, the fields below mu, and the log.
 type run struct {
 	History
 	env     *kit.Env
@@ -67,13 +74,16 @@ type run struct {
 	difference error          // the first one between the members and the plain loop
 	quietSince int64          // 0, or a time that the ticks of all partitions have reached
 
+	mustBePrompt atomic.Bool // the ticks leave out their pauses
+
 	mu       sync.Mutex
 	scripts  []*script // by ID; only the test's goroutine changes it
 	answers  []answer
 	troubles map[int]*trouble // by ID, for the record's next call
 	reached  map[situation]bool
 
-	calls           []call // by ID
+	calls           []call         // by ID
+	lastCalls       map[int32]call // by partition
 	tickTrouble     *trouble
 	ticklessMembers int // the running members without ticks
 	ticklessEnd     int // the number of calls when the last of them started or ended
@@ -118,6 +128,8 @@ func newRun(t *testing.T, h History) *run {
 		compared: make([]comparedPart, h.partitions),
 		troubles: make(map[int]*trouble),
 		reached:  make(map[situation]bool),
+
+		lastCalls: make(map[int32]call),
 	}
 }
 
@@ -138,7 +150,11 @@ func (r *run) play() {
 	for range 1 + r.random.IntN(len(r.loops)) {
 		r.start()
 	}
-	for range rounds {
+	for round := range rounds {
+		if r.Repartition != nil && round == rounds/2 {
+			r.playRepartition()
+		}
+
 		switch r.random.IntN(6) {
 		case 0:
 			r.playReset()
@@ -153,6 +169,9 @@ func (r *run) play() {
 	r.awaitQueries()
 	if len(r.ticks) > 0 {
 		r.awaitQuietTicks()
+	}
+	if r.hasDeadlines {
+		r.awaitExpiries()
 	}
 	r.stopAll()
 	r.compare()
@@ -174,7 +193,7 @@ func (r *run) playRound() {
 	defer endTrouble()
 
 	endTickTrouble := func() {}
-	if len(r.ticks) > 0 && r.random.IntN(2) == 0 {
+	if (len(r.ticks) > 0 || r.hasDeadlines) && r.random.IntN(2) == 0 {
 		endTickTrouble = r.planForTick(&trouble{fails: r.random.IntN(4) == 0, ignoresContext: r.random.IntN(2) == 0})
 	}
 	defer endTickTrouble()
@@ -285,8 +304,20 @@ func (r *run) produceRandom(count int) {
 		if r.hasWrongClocks && r.random.IntN(4) == 0 {
 			s.skew = faketest.Pick(r.random, -time.Minute, -2*time.Second, 20*time.Millisecond, 700*time.Millisecond, farFuture)
 		}
+		if r.hasNamedStates {
+			s.partition = r.partitionOf(s.key)
+		}
+		if r.hasDeadlines && s.skew == farFuture && r.random.IntN(2) == 0 {
+			s.skew = 30 * time.Second // on a backlog, it looks right
+		}
 		r.produce(s)
 	}
+}
+
+// partitionOf returns the partition that a producer's default partitioner chooses.
+func (r *run) partitionOf(key string) int32 {
+	partitioner := kgo.StickyKeyPartitioner(nil).ForTopic(r.env.Input)
+	return int32(partitioner.Partition(&kgo.Record{Key: []byte(key)}, int(r.partitions)))
 }
 
 // produce writes a record. Without skew, its timestamp is later than all others, so that the merged order of the inputs is that

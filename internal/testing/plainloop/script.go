@@ -25,6 +25,7 @@ const (
 	opScan       operation = "scan"
 	opSweep      operation = "sweep"
 	opEmit       operation = "emit"
+	opEmitCount  operation = "emit the number of swept states"
 	opMaySkip    operation = "maybe skip the next step"
 	opMayBreak   operation = "maybe end the scan"
 	opMayReturn  operation = "maybe return"
@@ -55,6 +56,9 @@ type script struct {
 	timestamp int64         // like all times of the model, in milliseconds since 1970
 	writtenAt int64         // when the brokers had acknowledged the record; only the test's goroutine uses it
 }
+
+// sentAt returns the time of the wall clock at which the producer has stamped a record.
+func (s *script) sentAt() int64 { return s.timestamp - s.skew.Milliseconds() }
 
 // tick holds the arguments of Module.OnTick.
 type tick struct {
@@ -113,6 +117,11 @@ var (
 // randomScript returns the script of a record, without a position.
 func (f features) randomScript(r *rand.Rand) *script {
 	s := new(script)
+	if f.hasNamedStates { // a valueFunction needs no steps
+		s.key = faketest.Pick(r, valueKeys...)
+		return s
+	}
+
 	if r.IntN(8) > 0 {
 		s.key = faketest.Pick(r, recordKeys...)
 	}
@@ -156,7 +165,7 @@ func (f features) vocabularyFor(r *rand.Rand, key string) vocabulary {
 	return v
 }
 
-// randomTick returns a tick that can use all states. It never pauses, because a slow tick may be left out.
+// randomTick returns a tick that can use all states. It may take longer than its interval.
 func randomTick(r *rand.Rand) tick {
 	k := tick{every: faketest.Pick(r, 500*time.Millisecond, time.Second, 2*time.Second, 2*time.Second, 3*time.Second, 10*time.Second)}
 	v := vocabulary{
@@ -175,6 +184,14 @@ func randomTick(r *rand.Rand) tick {
 	default:
 		body := faketest.Pick(r, nil, []step{{do: opAddToTotal}}, []step{{do: opScan, prefix: queuePrefix}})
 		k.steps = []step{{do: opSweep, prefix: faketest.Pick(r, queuePrefix, queuePrefix, "d"), body: body}}
+		if r.IntN(3) == 0 { // the tick is then no sweep, and must commit as a whole
+			k.steps = append(k.steps, step{do: opEmitCount})
+		}
+	}
+
+	if r.IntN(3) == 0 {
+		pause := step{do: opPause, pause: faketest.Pick(r, 20*time.Millisecond, 300*time.Millisecond, 700*time.Millisecond)}
+		k.steps = slices.Insert(k.steps, r.IntN(len(k.steps)+1), pause)
 	}
 	return k
 }

@@ -14,7 +14,7 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
-// This file waits for what the members must do once no records arrive: answer queries, and run ticks.
+// This file waits for what the members must do once no records arrive: answer queries, and run ticks and expiries.
 
 const (
 	// maxTickDelay is how late a tick may be on a quiet topic.
@@ -68,6 +68,10 @@ func (r *run) checkQueries(m *member, partition int32, prefix string, pageSize i
 		return err
 	}
 
+	if r.hasNamedStates {
+		return r.checkValueQueries(ctx, m, partition)
+	}
+
 	get := p.Get
 	if r.partitions == 1 { // otherwise a key does not determine the partition of its records
 		get = m.module.Get
@@ -118,16 +122,63 @@ func checkPages(ctx context.Context, p *persistence.Partition, prefix string, si
 	}
 }
 
-// awaitQuietTicks ends the faults, and waits until each partition gets its ticks promptly without a record.
-func (r *run) awaitQuietTicks() {
+// checkValueQueries is checkQueries for the named states.
+func (r *run) checkValueQueries(ctx context.Context, m *member, partition int32) error {
+	stored := r.readValues(partition)
+	for _, key := range valueKeys {
+		if r.partitionOf(key) != partition {
+			continue
+		}
+
+		for _, s := range slotsOf(key) {
+			got, _, err := m.states[s.state].Sub(s.id).Query(ctx, []byte(key))
+			if err != nil {
+				return err
+			}
+			if got != stored[s].value {
+				return fmt.Errorf("Query of %s returns %v instead of %v", s, got, stored[s].value)
+			}
+		}
+	}
+	return nil
+}
+
+func (r *run) endFaults() {
 	r.setTickTrouble(nil)
 	for _, m := range r.members {
 		m.network.Heal()
 	}
+}
+
+// awaitExpiries ends the faults, and waits until the values have expired that are due within the next seconds.
+func (r *run) awaitExpiries() {
+	const quietTime = 4 * time.Second
+	r.endFaults()
+	r.replaceTimeless()
+	time.Sleep(quietTime)
 
 	quietSince := time.Now().UnixMilli()
 	r.await(func() error {
-		r.replaceTickless()
+		r.replaceTimeless()
+		for partition := range r.partitions {
+			for s, stored := range r.readValues(partition) {
+				if stored.isDueBy(quietSince) {
+					return fmt.Errorf("%s has not expired in the quiet partition %d: %v", s, partition, stored)
+				}
+			}
+		}
+		return nil
+	})
+}
+
+// awaitQuietTicks ends the faults and the ticks' pauses, and waits until each partition gets its ticks promptly without a record.
+func (r *run) awaitQuietTicks() {
+	r.endFaults()
+	r.mustBePrompt.Store(true)
+
+	quietSince := time.Now().UnixMilli()
+	r.await(func() error {
+		r.replaceTimeless()
 		calls := r.copyCalls()
 		for partition := range r.partitions {
 			for index, k := range r.ticks {
@@ -141,10 +192,10 @@ func (r *run) awaitQuietTicks() {
 	r.quietSince = quietSince
 }
 
-// replaceTickless replaces each member that has no ticks.
-func (r *run) replaceTickless() {
+// replaceTimeless replaces each member that has neither ticks nor expiries.
+func (r *run) replaceTimeless() {
 	for _, m := range slices.Clone(r.members) {
-		if !m.hasTicks {
+		if !m.hasTicks && !m.expires {
 			r.stop(m)
 			r.startMember(sequential, true)
 		}

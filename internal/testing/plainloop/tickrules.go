@@ -66,6 +66,10 @@ func (k *tickRules) addTick(c call, e *effect) error {
 		k.journal.note(simultaneousTicks)
 	}
 
+	if k.journal.hasSmallTransactions && e.hasLargeCount() {
+		k.journal.note(largeCount)
+	}
+
 	k.last = c
 	k.mayResume = e.mayResume
 	k.mustResume = e.mustResume
@@ -96,18 +100,41 @@ func (k *tickRules) checkResumed() error {
 	return nil
 }
 
-// checkOtherTicks requires that the other ticks have caught up with the time of c, unless they follow it at that very time.
+// checkOtherTicks requires that the other ticks have caught up with the time of c. A tick that follows c at that very time must have
+// run for its previous multiple, if its interval is shorter.
 func (k *tickRules) checkOtherTicks(c call) error {
-	for index, other := range k.journal.ticks {
-		follows := index >= c.tick && other.lastAt(c.tickTime) == c.tickTime
-		if follows {
-			continue
+	ticks := k.journal.ticks
+	mayBeCatchUp := k.mayBeCatchUp(c.tickTime)
+	for index, other := range ticks {
+		isSimultaneous := other.lastAt(c.tickTime) == c.tickTime
+
+		var err error
+		switch {
+		case isSimultaneous && index < c.tick:
+			err = k.checkFinished(index, c.tickTime)
+		case mayBeCatchUp: // it causes no further ticks, or the steps back would never end
+		case !isSimultaneous:
+			err = k.checkFinished(index, c.tickTime)
+		case other.every < ticks[c.tick].every:
+			err = k.checkFinished(index, c.tickTime-1)
 		}
-		if err := k.checkFinished(index, c.tickTime); err != nil {
+		if err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// mayBeCatchUp reports whether t is a tick's last multiple before one at which it follows a tick with a longer interval.
+func (k *tickRules) mayBeCatchUp(t int64) bool {
+	for index, shorter := range k.journal.ticks {
+		next := t + shorter.every.Milliseconds()
+		precedesNext := func(other tick) bool { return other.every > shorter.every && other.lastAt(next) == next }
+		if shorter.lastAt(t) == t && slices.ContainsFunc(k.journal.ticks[:index], precedesNext) {
+			return true
+		}
+	}
+	return false
 }
 
 // checkFinished requires that a tick has run for its last multiple up to t, or for a later one.
@@ -135,7 +162,7 @@ func (k *tickRules) checkReached(t int64) error {
 func (k *tickRules) closeEarlierRecords(c call) error {
 	j := k.journal
 	triggers := j.selectRecords(func(s *script) bool {
-		return s.timestamp >= c.tickTime && s.skew < farFuture && s.timestamp-s.skew.Milliseconds() <= c.began
+		return s.timestamp >= c.tickTime && s.skew < farFuture && s.sentAt() <= c.began
 	})
 
 	// A trigger counts once it has been the next record.
@@ -178,7 +205,30 @@ func (k *tickRules) addRecord(c call) error {
 	if k.begunBy == 0 {
 		k.begunBy = k.latestBeginning(s)
 	}
-	return k.checkReached(s.timestamp)
+	return k.checkReached(k.confirmedTime(c))
+}
+
+// confirmedTime returns the lowest time to which the following records can outvote the timestamp of a call's record.
+func (k *tickRules) confirmedTime(c call) int64 {
+	const witnessCount = 2
+	j := k.journal
+	s := c.script
+
+	witnesses := j.selectRecords(func(other *script) bool {
+		mayBeNext := other.input != s.input || other.offset <= s.offset+witnessCount
+		return other.id > s.id && mayBeNext && other.sentAt() <= c.began
+	})
+
+	// The member has certainly seen a witness that is next, or that was written before the member started.
+	confirmed := s.timestamp
+	for i, w := range witnesses {
+		isCertain := j.inputs == 1 && (i == 0 || w.writtenAt < c.memberStart)
+		if isCertain && w.timestamp >= s.timestamp && w.skew < farFuture {
+			return s.timestamp
+		}
+		confirmed = min(confirmed, w.timestamp)
+	}
+	return confirmed
 }
 
 // latestBeginning returns a limit for the beginning of the partition's time, if that precedes the call for s. The time begins at the

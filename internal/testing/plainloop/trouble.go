@@ -1,7 +1,6 @@
 package plainloop
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"sync"
@@ -17,6 +16,7 @@ type trouble struct {
 	ignoresContext bool          // the call can outlive its ownership
 	over           chan struct{} // closed to let a hanging call continue
 	afterOutputs   int           // for a tick, the number of outputs after which the trouble strikes
+	awaitsRepeat   bool          // it spares the first call of a tick, which may be a rehearsal
 }
 
 // plan assigns trouble to the first call for a future record, which follows the given number of others. end is idempotent.
@@ -44,15 +44,22 @@ func (t *trouble) strike(ctx context.Context) error {
 
 	select {
 	case <-t.over:
+		if t.awaitsRepeat { // it is meant to interrupt a sweep
+			return errPlanned
+		}
 		return nil
 	case <-ctx.Done():
 		return ctx.Err()
 	}
 }
 
-// planForTick assigns trouble to the next tick that writes enough outputs. It replaces any earlier plan. end is idempotent.
+// planForTick assigns trouble to the next tick or expiry that writes enough outputs. It replaces any earlier plan. end is idempotent.
 func (r *run) planForTick(t *trouble) (end func()) {
-	t.afterOutputs = faketest.Pick(r.random, 1, 9, 9, 17) // a part of a sweep has up to 8
+	t.afterOutputs = 1
+	if len(r.ticks) > 0 {
+		t.afterOutputs = faketest.Pick(r.random, 1, 9, 9, 17) // a part of a sweep has up to 8
+		t.awaitsRepeat = t.afterOutputs > 1 && r.hasSmallTransactions && r.random.IntN(4) > 0
+	}
 	t.over = make(chan struct{})
 	r.logf("planning trouble for a tick after %d outputs: fails %t, ignores its context %t", t.afterOutputs, t.fails, t.ignoresContext)
 
@@ -66,21 +73,13 @@ func (r *run) setTickTrouble(t *trouble) {
 	r.tickTrouble = t
 }
 
-// disturbTick returns the error of a tick that has written the given number of outputs.
-func (r *run) disturbTick(ctx context.Context, outputs int) error {
-	t := r.takeTickTrouble(outputs)
-	if t == nil {
-		return nil
-	}
-	return cmp.Or(t.strike(ctx), errPlanned) // a tick that continued after a hang would be slow, and so be left out later
-}
-
-func (r *run) takeTickTrouble(outputs int) *trouble {
+// takeTickTrouble returns the trouble of a tick or an expiry that has written the given number of outputs, or nil.
+func (r *run) takeTickTrouble(c call, outputs int) *trouble {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
 	t := r.tickTrouble
-	if t == nil || outputs < t.afterOutputs {
+	if t == nil || outputs < t.afterOutputs || (t.awaitsRepeat && !c.isRepeat) {
 		return nil
 	}
 	r.tickTrouble = nil
