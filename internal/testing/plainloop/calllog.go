@@ -86,11 +86,15 @@ func (r *run) callTick(m *member, index int, record *kgo.Record) error {
 
 	c.skipsPauses = r.mustBePrompt.Load()
 	c.afterOutput = func(count int) error { return r.takeTickTrouble(c.call, count).strike(record.Context) }
-	err := s.call(c)
-	if err == nil {
-		r.noteReturn(c)
+	if err := s.call(c); err != nil {
+		return err
 	}
-	return err
+	if r.failsLargeTick(c) {
+		return errPlanned
+	}
+
+	r.noteReturn(c)
+	return nil
 }
 
 func (r *run) callExpiry(m *member, record *kgo.Record, expired expiry) error {

@@ -56,7 +56,7 @@ const (
 
 func (s situation) under(l loop) situation { return s + " under " + situation(l) }
 
-// run takes the members through one history. The members' calls use only mustBePrompt, the fields below mu, and the log.
+// run takes the members through one history. The members' calls use only the atomic fields, the fields below mu, and the log.
 type run struct {
 	History
 	env     *kit.Env
@@ -74,7 +74,8 @@ type run struct {
 	difference error          // the first one between the members and the plain loop
 	quietSince int64          // 0, or a time that the ticks of all partitions have reached
 
-	mustBePrompt atomic.Bool // the ticks leave out their pauses
+	mustBePrompt       atomic.Bool // the ticks leave out their pauses
+	hasFailedLargeTick atomic.Bool
 
 	mu       sync.Mutex
 	scripts  []*script // by ID; only the test's goroutine changes it

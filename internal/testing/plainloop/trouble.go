@@ -67,6 +67,13 @@ func (r *run) planForTick(t *trouble) (end func()) {
 	return sync.OnceFunc(func() { close(t.over) })
 }
 
+// failsLargeTick reports whether a tick must fail at its end. That is the history's first large tick that follows a rehearsal. A sweep has
+// submitted parts by then, and any other tick must not have.
+func (r *run) failsLargeTick(c *moduleCall) bool {
+	isLarge := r.hasSmallTransactions && c.outputCount > maxEffects
+	return isLarge && c.call.isRepeat && !r.hasFailedLargeTick.Swap(true)
+}
+
 func (r *run) setTickTrouble(t *trouble) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
