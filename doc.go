@@ -38,9 +38,9 @@
 // The records of a partition are processed one after another, as in a plain for loop, and partitions run concurrently.
 // The writes of many records share a transaction, which is called a group commit. [Module.DeadLetter] sets a bad record aside.
 //
-// [Module.Emit] writes output records in the same transaction. [Module.Scan] visits the partition's states, [Module.OnTick] runs a
-// function periodically, and [Module.Get] reads a state from outside the loop. docs/loop/ticks.md has recipes for a TTL, a timeout,
-// a report and a query.
+// [Module.Emit] writes output records in the same transaction. [Module.State] declares a typed value for each key, whose deadline
+// gives a TTL or a timeout; see docs/loop/states.md. [Module.Scan] visits the partition's states, [Module.OnTick] runs a
+// function periodically, and [Module.Get] reads a state from outside the loop.
 //
 // # Three ways to run
 //

@@ -222,8 +222,7 @@ func (p *Partition) scan(ctx context.Context, prefix string, yield func(Snapshot
 // a multiple of every. It corresponds to schedule in Kafka Streams. Multiples count from 1970 in UTC, so a daily tick comes at
 // midnight UTC. every must be a whole number of milliseconds.
 //
-// For a timeout or a TTL of each key, use the deadlines of a [State] instead. They cost nothing while a key is idle, and do not
-// depend on the clocks of other keys' producers.
+// For a timeout or a TTL of each key, use the deadlines of a [State] instead. They cost nothing while a key is idle.
 //
 // Call OnTick before ProcessSequentially, once for each tick. Ticks of the same time run in the order of these calls, so
 // keep that order from one deploy to the next. If an argument is invalid, or the module runs another loop, that loop returns an

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -51,6 +52,7 @@ func (c *Cluster) Settle(members ...*Member) {
 	c.env.Helper()
 	defer c.awaitAllTimes()()
 	c.Eventually(settleDescription, c.settledCondition(members, time.Now()))
+	synctest.Wait() // the brokers show a commit before its member has the response, and answers queries with it
 }
 
 // awaitAllTimes makes the members of a job announce every advance of their time, until end is called.

@@ -37,7 +37,7 @@ func (q stateQueries) get(ctx context.Context, key string) (answer, error) {
 	placement := sealed.Open(q.state.Module()).Placement()
 	id := placement.PartitionOf([]byte(key))
 	if isRunning := placement.Partitions() > 0; isRunning && (id < 0 || placement.Mismatch() != nil) {
-		return answer{}, persistence.ErrPartitioner
+		return answer{}, errors.Join(flow.ErrElsewhere, persistence.ErrPartitioner)
 	}
 
 	p, err := q.state.Module().Partition(id)

@@ -23,7 +23,7 @@ const (
 	tailAttempts   = 4 // fetches of a partition that may make no progress
 )
 
-// Tail reads the keys of a topic's newest records, except those of collections. It is not safe for concurrent use.
+// Tail reads the keys of a topic's newest records, except those of collections. A named state's value counts for its record key. It is not safe for concurrent use.
 type Tail struct {
 	// Tombstones makes a snapshot without a state remove its key from the result.
 	Tombstones bool
@@ -90,7 +90,8 @@ func (t *Tail) read(ctx context.Context, id int32, end int64) (map[string]bool, 
 	err = c.Read(ctx, position, end, retry, func(b cursor.Batch) bool {
 		for _, r := range b.Records {
 			switch {
-			case r.Attrs.IsControl() || format.HasKeyPrefix(r.Key): // markers and the records of collections do not have the user's keys
+			case r.Attrs.IsControl():
+			case format.HasKeyPrefix(r.Key) && !format.IsNamedKey(r.Key): // the records of collections do not have the user's keys
 			case t.Tombstones && !format.HasState(r.Value, r.Headers):
 				delete(keys, string(r.Key))
 			default:
@@ -105,5 +106,9 @@ func (t *Tail) read(ctx context.Context, id int32, end int64) (map[string]bool, 
 	}
 
 	t.next[id] = position
-	return keys, nil
+	owners := make(map[string]bool, len(keys))
+	for key := range keys {
+		owners[string(format.OwnerOf([]byte(key)))] = true
+	}
+	return owners, nil
 }

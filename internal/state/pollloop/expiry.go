@@ -14,7 +14,7 @@ import (
 
 // This file expires the values of named states. A deadline is stored in its value's record, and passes at the first of these:
 //
-//   - A record of the same key has reached it. No other producer's clock matters for that.
+//   - A record of the same key has reached it. No other producer's clock matters for that, except in the merge of several inputs.
 //   - The wall clock has reached it, and all records that were written by then are processed, as for a tick.
 //   - A backlog has long passed it; see deadlines.BacklogClock.
 //
@@ -134,7 +134,7 @@ func (e *expirer) noteWrites(a *AtomicCall) {
 	}
 }
 
-// runBefore runs the expiries that precede a record. timestamp is not in the future, and isInOrder says that no other input holds earlier records.
+// runBefore runs the expiries that precede a record. timestamp is valid, and isInOrder says that no other input holds earlier records.
 func (e *expirer) runBefore(record *kgo.Record, input int, timestamp int64, isInOrder bool, polledRecords int) bool {
 	if isInOrder {
 		reached := e.backlog.Add(input, timestamp, e.isInputAtEnd)

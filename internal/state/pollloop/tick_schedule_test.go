@@ -37,11 +37,13 @@ func TestTheOrderOfDueTicks(t *testing.T) {
 		from, to int64
 		want     []string
 	}{
-		"none before the next multiple":      {ticksEvery(10), 10, 19, nil},
-		"only the last of several":           {ticksEvery(10), 10, 57, []string{"0@50"}},
-		"the same time, as registered":       {ticksEvery(100, 10, 10), 95, 100, []string{"0@100", "1@100", "2@100"}},
-		"a short one catches up with others": {ticksEvery(10, 100), 75, 155, []string{"0@100", "1@100", "0@150"}},
-		"intervals without a common time":    {ticksEvery(7, 100), 75, 155, []string{"0@98", "1@100", "0@154"}},
+		"none before the next multiple":       {ticksEvery(10), 10, 19, nil},
+		"only the last of several":            {ticksEvery(10), 10, 57, []string{"0@50"}},
+		"the same time, as registered":        {ticksEvery(100, 10, 10), 95, 100, []string{"0@100", "1@100", "2@100"}},
+		"a short one catches up with others":  {ticksEvery(10, 100), 75, 155, []string{"0@100", "1@100", "0@150"}},
+		"a short one that follows a long one": {ticksEvery(100, 10), 75, 355, []string{"1@290", "0@300", "1@300", "1@350"}},
+		"three, the longest first":            {ticksEvery(100, 10, 1), 75, 300, []string{"2@289", "1@290", "2@290", "2@299", "0@300", "1@300", "2@300"}},
+		"intervals without a common time":     {ticksEvery(7, 100), 75, 155, []string{"0@98", "1@100", "0@154"}},
 	} {
 		s := newSchedule(c.ticks, format.TickClock{Time: c.from})
 		require.Equal(t, c.want, runTo(&s, c.to, 100), name)
@@ -89,13 +91,21 @@ func TestOnlyTheSameTicksContinueAnUnfinishedTime(t *testing.T) {
 	}
 }
 
-func TestOnlyTheTicksThatCrowdOutTheRecordsAreLeftOut(t *testing.T) {
-	s := newSchedule(ticksEvery(10, 10, 100), format.TickClock{Time: 90})
-	require.False(t, s.noteDuration(0, 6*time.Millisecond))
-	require.False(t, s.noteDuration(1, 6*time.Millisecond), "one slow run is not enough")
-	require.True(t, s.noteDuration(1, 6*time.Millisecond), "together, the two take longer than their interval")
-	require.False(t, s.noteDuration(2, 20*time.Millisecond))
-
-	s.omitsSlow = true
-	require.Equal(t, []string{"0@100", "2@100", "0@110"}, runTo(&s, 110, 100))
+func TestTheFollowingRecordsOutvoteOneWrongClock(t *testing.T) {
+	const reached, timestamp = 20, 45
+	for name, c := range map[string]struct {
+		later []int64
+		want  int64
+	}{
+		"the last record":                     {nil, timestamp},
+		"right clocks":                        {[]int64{45, 50}, timestamp},
+		"a fast clock":                        {[]int64{21, 22}, 21},
+		"a fast clock before the last record": {[]int64{21}, 21},
+		"a fast clock before a late record":   {[]int64{15, 22}, 22},
+		"a slow clock follows":                {[]int64{21, 46}, timestamp},
+		"a slow clock comes second":           {[]int64{46, 21}, timestamp},
+		"the last record is late":             {[]int64{15}, timestamp},
+	} {
+		require.Equal(t, c.want, confirmedTime(reached, timestamp, c.later), name)
+	}
 }

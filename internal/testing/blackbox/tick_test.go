@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -83,11 +84,12 @@ func TestTicksFollowTheTimestampsOfABacklog(t *testing.T) {
 		produceAt(w, time.Now().AddDate(1, 0, 0), "future")
 		produceAt(w, december(12, 330), "c")
 		produceAt(w, december(7, 0), "late")
+		produceAt(w, december(12, 331), "d")
 
 		withTicks(announce("sweep", time.Minute), announce("report", 24*time.Hour)).runFor(t, w, 30*time.Second, echoValue)
 		require.Equal(t, []string{
 			"future", "a", "undated", "sweep Dec 2 00:02", "b", "future",
-			"sweep Dec 12 00:00", "report Dec 12 00:00", "sweep Dec 12 00:05", "c", "late",
+			"sweep Dec 12 00:00", "report Dec 12 00:00", "sweep Dec 12 00:05", "c", "late", "d",
 			"sweep Jan 1 00:00", "report Jan 1 00:00",
 		}, outputValues(w))
 	})
@@ -204,32 +206,57 @@ func TestATickDoesNotWaitForAPollOfSlowCallsWithOldTimestamps(t *testing.T) {
 	})
 }
 
-func TestRecordsGetAsMuchTimeAsASlowTick(t *testing.T) {
+func TestNoTickIsLeftOutBecauseItIsSlow(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		const records, tickTime, callTime = 200, 3 * time.Second, 100 * time.Millisecond
+		const records = 10
 		for i := range records {
-			produceAt(w, time.Now().Add(time.Duration(i-records)*time.Second), "")
+			produceAt(w, time.Now().Add(time.Duration(i-records)*time.Second), "r")
 		}
 
-		var calls int
-		var callsBetweenTicks []int
-		slow := onTick{time.Second, func(*persistence.Module, *kgo.Record) error {
-			callsBetweenTicks = append(callsBetweenTicks, calls)
-			calls = 0
-			time.Sleep(tickTime)
-			return nil
+		slow := onTick{time.Second, func(m *persistence.Module, tick *kgo.Record) error {
+			time.Sleep(3 * time.Second)
+			return emitText(m, tick, "|")
 		}}
-		p := withTicks(slow, announce("report", time.Minute)).run(t, w, records, func(*persistence.Module, *kgo.Record) error {
-			calls++
-			time.Sleep(callTime)
-			return nil
-		})
-
-		const share = int(tickTime / callTime)
-		require.Equal(t, []int{1, 1, share, share, share, share, share}, callsBetweenTicks[:7])
-		require.Equal(t, []string{"report Dec 31 23:57", "report Dec 31 23:58", "report Dec 31 23:59"}, outputValues(w)[:3])
-		require.Len(t, p.log.Lines("level=WARN", "ticks take longer than their interval", "every 1s", "took=3s"), 1)
+		withTicks(slow).run(t, w, records, echoValue)
+		require.Regexp(t, `^(r\|){9}r`, strings.Join(outputValues(w), ""))
 	})
+}
+
+func TestAShortTickCatchesUpBeforeALongOneThatWasRegisteredFirst(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		produceAt(w, time.Date(1999, 12, 31, 23, 50, 0, 0, time.UTC), "a")
+		withTicks(announce("report", 24*time.Hour), announce("sweep", time.Minute)).runFor(t, w, 30*time.Second, echoValue)
+		require.Equal(t, []string{"a", "sweep Dec 31 23:59", "report Jan 1 00:00", "sweep Jan 1 00:00"}, outputValues(w))
+	})
+}
+
+// The record with the wrong clock is at each position around the end of a poll.
+func TestOneWrongClockMovesNoTick(t *testing.T) {
+	at := func(minute int) time.Time { return time.Date(1999, 12, 31, 10, minute, 0, 0, time.UTC) }
+	for _, c := range []struct {
+		name    string
+		minutes []int
+		want    string
+	}{
+		{"fast", []int{45, 21, 22, 35}, "45 21 22 tick 35"},
+		{"slow", []int{35, 5, 36, 37}, "tick 35 5 36 37"},
+	} {
+		for _, earlier := range []int{253, 254, 255} {
+			t.Run(fmt.Sprint(c.name, " after ", earlier), func(t *testing.T) {
+				processTest(t, 1, func(t *testing.T, w *kit.Env) {
+					var records []*kgo.Record
+					for _, minute := range append(slices.Repeat([]int{20}, earlier), c.minutes...) {
+						records = append(records, &kgo.Record{Topic: w.Input, Value: fmt.Append(nil, minute), Timestamp: at(minute)})
+					}
+					require.NoError(t, w.Admin.ProduceSync(w.Ctx, records...).FirstErr())
+
+					tick := onTick{30 * time.Minute, func(m *persistence.Module, r *kgo.Record) error { return emitText(m, r, "tick") }}
+					withTicks(tick).run(t, w, int64(len(records)), echoValue)
+					require.Equal(t, c.want, strings.Join(outputValues(w)[earlier:][:5], " "))
+				})
+			})
+		}
+	}
 }
 
 const sweptStates = 1000
@@ -267,7 +294,7 @@ func TestAnInterruptedSweepIsFinishedBeforeTheNextRecord(t *testing.T) {
 
 		sleepUntil(30 * time.Second)
 		p := start(w, echoValue, opts...)
-		w.Eventually("the sweep has begun", func() bool { return visits.Load() > sweptStates/4 })
+		w.Eventually("the sweep has begun", func() bool { return visits.Load() > sweptStates+sweptStates/4 }) // after its rehearsal
 		require.NoError(t, p.stop(t))
 		require.NotEmpty(t, w.Values(0))
 		require.Less(t, len(w.Values(0)), sweptStates)
@@ -292,22 +319,8 @@ func moveStates(m *persistence.Module, tick *kgo.Record, prefix, added string) e
 	return err
 }
 
-func TestASweepInPartsThatCreatesStatesBehindItsScanIsReported(t *testing.T) {
-	for prefix, warnings := range map[string]int{"": 1, "k": 0} {
-		t.Run("prefix "+prefix, func(t *testing.T) {
-			processTest(t, 1, func(t *testing.T, w *kit.Env) {
-				storeStatesToSweep(t, w)
-				sleepUntil(30 * time.Second)
-				archive := onTick{time.Minute, func(m *persistence.Module, tick *kgo.Record) error { return moveStates(m, tick, prefix, "archive/") }}
-				p := withTicks(archive).runFor(t, w, 40*time.Second, doNothing, smallTransactions)
-				require.Len(t, w.Values(0), sweptStates)
-				require.Len(t, p.log.Lines("level=WARN", "its scan had already passed"), warnings)
-			})
-		})
-	}
-}
-
 func TestAnOversizedTickThatARepeatWouldApplyTwiceFailsWithoutEffect(t *testing.T) {
+	tier.Long(t)
 	for name, fn := range map[string]processFunc{
 		"it keeps the states": func(m *persistence.Module, tick *kgo.Record) error {
 			_, err := scanKeys(m, tick, "", func(key string) error { return increment(m, tick, key) })
@@ -324,6 +337,8 @@ func TestAnOversizedTickThatARepeatWouldApplyTwiceFailsWithoutEffect(t *testing.
 			_, countErr := scanKeys(m, tick, "k", nil)
 			return errors.Join(countErr, sweep(func() {}).fn(m, tick))
 		},
+		"it moves states behind its scan": func(m *persistence.Module, tick *kgo.Record) error { return moveStates(m, tick, "", "archive/") },
+		"it sends a total after its scan": reportTotal(func() {}).fn,
 		"it deletes in an inner scan": func(m *persistence.Module, tick *kgo.Record) error {
 			_, err := scanKeys(m, tick, "", func(string) error { return sweep(func() {}).fn(m, tick) })
 			return err
@@ -331,11 +346,13 @@ func TestAnOversizedTickThatARepeatWouldApplyTwiceFailsWithoutEffect(t *testing.
 	} {
 		t.Run(name, func(t *testing.T) {
 			processTest(t, 1, func(t *testing.T, w *kit.Env) {
-				storeStatesToSweep(t, w)
+				const states = 6000 // their writes exceed the budget
+				produceKeys(w, 0, distinctKeys(states))
+				runSequentially(t, w, states, countRecord)
 				before := w.Values(0)
 
 				sleepUntil(30 * time.Second)
-				err := withTicks(onTick{time.Minute, fn})(w, doNothing, smallTransactions).result(t)
+				err := withTicks(onTick{time.Minute, fn})(w, doNothing, smallTransactions, persistence.MemoryBudget(1<<20)).result(t)
 				require.ErrorContains(t, err, "let the tick commit in parts")
 				require.Equal(t, before, w.Values(0))
 				require.Empty(t, outputValues(w))
@@ -344,36 +361,65 @@ func TestAnOversizedTickThatARepeatWouldApplyTwiceFailsWithoutEffect(t *testing.
 	}
 }
 
-func TestATotalInAVariableOfASweepInPartsIsReported(t *testing.T) {
-	for _, isInterrupted := range []bool{false, true} {
-		t.Run(strconv.FormatBool(isInterrupted), func(t *testing.T) {
-			processTest(t, 1, func(t *testing.T, w *kit.Env) {
-				storeStatesToSweep(t, w)
-				report := func(failAt int) startFunc {
-					return withTicks(onTick{time.Minute, func(m *persistence.Module, tick *kgo.Record) error {
-						total := 0
-						_, err := scanKeys(m, tick, "", func(key string) error {
-							total++
-							if total == failAt {
-								return errInjected
-							}
-							return deleteState(m, tick, key)
-						})
-						return errors.Join(err, emitText(m, tick, strconv.Itoa(total)))
-					}})
-				}
+// reportTotal returns a tick that deletes each state after it has called visit, and then emits their number.
+func reportTotal(visit func()) onTick {
+	return onTick{time.Minute, func(m *persistence.Module, tick *kgo.Record) error {
+		keys, err := scanKeys(m, tick, "", func(key string) error {
+			visit()
+			return deleteState(m, tick, key)
+		})
+		if err != nil || len(keys) == 0 {
+			return err
+		}
+		return emitText(m, tick, strconv.Itoa(len(keys)))
+	}}
+}
 
+func TestATotalAfterALargeScanIsRightAfterACrash(t *testing.T) {
+	for name, crashAt := range map[string]int64{"in the rehearsal": sweptStates / 2, "in the second call": sweptStates * 3 / 2} {
+		t.Run(name, func(t *testing.T) {
+			storageTest(t, func(t *testing.T, w *kit.Env, storage ...persistence.Option) {
+				opts := append(storage, smallTransactions)
+				storeStatesToSweep(t, w, opts...)
+
+				var visits atomic.Int64
+				start := withTicks(reportTotal(func() {
+					if visits.Add(1) == crashAt {
+						panic(errInjected)
+					}
+				}))
 				sleepUntil(30 * time.Second)
-				warning := "a total in a variable is then too low"
-				if isInterrupted {
-					require.ErrorIs(t, report(sweptStates/2)(w, doNothing, smallTransactions).result(t), errInjected)
-					warning = "it lacks the states that the previous owner had deleted"
-				}
-				p := report(0).runFor(t, w, 40*time.Second, doNothing, smallTransactions)
-				require.Len(t, p.log.Lines("level=WARN", warning), 1)
+				require.ErrorContains(t, start(w, doNothing, opts...).result(t), errInjected.Error())
+				require.Len(t, w.Values(0), sweptStates)
+
+				start.runFor(t, w, 40*time.Second, doNothing, opts...)
+				require.Equal(t, []string{strconv.Itoa(sweptStates)}, outputValues(w))
+				require.Empty(t, w.Values(0))
 			})
 		})
 	}
+}
+
+func TestTicksThatRewriteMoreThanATransactionTakeTurns(t *testing.T) {
+	processTest(t, 3, func(t *testing.T, w *kit.Env) {
+		for partition := range int32(3) {
+			produceKeys(w, partition, distinctKeys(sweptStates))
+		}
+
+		var large atomic.Int32
+		rewrite := onTick{time.Minute, func(m *persistence.Module, tick *kgo.Record) error {
+			_, err := scanKeys(m, tick, "", func(key string) error { return increment(m, tick, key) })
+			assert.EqualValues(t, 1, large.Add(1))
+			time.Sleep(time.Second) // gives the other partitions time to get here
+			large.Add(-1)
+			return err
+		}}
+		withTicks(rewrite).runFor(t, w, 90*time.Second, countRecord, smallTransactions, persistence.InputPartitioner(persistence.AnyPartition))
+
+		for partition := range int32(3) {
+			require.Equal(t, slices.Repeat([]string{"2"}, sweptStates), slices.Collect(maps.Values(w.Values(partition))))
+		}
+	})
 }
 
 // With Accept, the records are redelivered, and only the states show that they have taken effect.
@@ -452,7 +498,7 @@ func TestMistakesWithTicksAreRefused(t *testing.T) {
 				return nil
 			})
 		},
-		"a tick is no input record": func(m *persistence.Module, ctx context.Context, process func(*kgo.Record) error) error {
+		"a tick or an expiry is no input record": func(m *persistence.Module, ctx context.Context, process func(*kgo.Record) error) error {
 			m.OnTick(time.Second, func(tick *kgo.Record) error { return m.DeadLetter(tick, "out", errInjected) })
 			return m.ProcessSequentially(ctx, process)
 		},

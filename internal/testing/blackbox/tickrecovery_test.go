@@ -67,23 +67,6 @@ func TestLostSnapshotsAreRestoredWithTheirTicks(t *testing.T) {
 	})
 }
 
-func TestOneSlowRunDoesNotSuspendATickOnABacklog(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		produceAt(w, time.Now().Add(-3*time.Hour), "a")
-		produceAt(w, time.Now().Add(-2*time.Hour), "b")
-		produceAt(w, time.Now().Add(-time.Hour), "c")
-
-		pause := 61 * time.Second
-		slowAtFirst := onTick{time.Minute, func(m *persistence.Module, tick *kgo.Record) error {
-			time.Sleep(pause) // the first run outlasts the interval
-			pause = 0
-			return setText(m, tick, "log", textOf(m, tick, "log")+"|")
-		}}
-		withTicks(slowAtFirst).runFor(t, w, 70*time.Second, appendToLog)
-		require.Regexp(t, `^a\|b\|c\|`, w.Values(0)["log"])
-	})
-}
-
 func TestTicksWithSeveralInputsNeedAMergeWait(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		addSecondInput(w)

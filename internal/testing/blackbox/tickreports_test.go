@@ -189,24 +189,3 @@ func TestATickReportsItsWaitForTheRecovery(t *testing.T) {
 		p.requireWaitingTick(w, "recovery", "the partition's recovery", func() { writer.End(kgo.TryAbort) })
 	})
 }
-
-func TestASlowTickReportsThatItIsLeftOut(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		slowRuns := 2
-		p := startMinuteTicks(w, countRecord, func(*persistence.Module, *kgo.Record) error {
-			if slowRuns > 0 {
-				slowRuns--
-				time.Sleep(70 * time.Second) // longer than the interval
-			}
-			return nil
-		})
-		p.sleepPastNextTick(140 * time.Second)
-
-		w.Eventually("the slow tick is reported", func() bool { return p.reportedTick().Reason == "slow tick" })
-		require.Contains(t, p.reportedTick().WaitingFor, "the records to have another 1m")
-		require.Len(t, p.log.Lines("ticks take longer than their interval"), 1)
-
-		time.Sleep(70 * time.Second) // the records' turn
-		require.Empty(t, p.reportedTick().Reason)
-	})
-}

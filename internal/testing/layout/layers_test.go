@@ -33,7 +33,7 @@ type layer struct {
 // packages below the same entry or a lower one.
 var folderOrders = map[string][]string{
 	"internal/state": {"ownerctx", "rowcache", "snapshotlog", "table", "commit", "clientset", "topics", "validate", "localcopy", "consumer", "group",
-		"reconcile", "extension", "ownership", "pollloop", "recovery", "watchdog"},
+		"reconcile", "extension", "ownership", "pollloop", "named", "recovery", "watchdog"},
 	"internal/engine": {"limits", "partitionapi", "eventtime", "link", "keystate", "failure", "stats", "call", "views", "chain",
 		"scheduler", "dispatch", "transform", ".", "testdriver", "served"},
 	"stream/internal": {"records", "deploy", "member", "graph", "steps", "assemble", "jobdriver"},
@@ -66,6 +66,7 @@ var layers = []layer{
 		{"slots"},
 	}},
 	{dir: "internal/format"},
+	{dir: "internal/values", only: []string{"internal/base", "internal/format"}},
 	{dir: "internal/kafka", levels: [][]string{
 		{"connpool", "newtopic", "wire"},
 		{"barrier", "cursor", "kafkaopts", "offsets"},
@@ -79,9 +80,8 @@ var layers = []layer{
 		{"consumer", "extension", "group", "inspect", "validate"},
 		{"bounded", "ownership", "standby"},
 		{"pollloop", "recovery"},
-		{"watchdog"},
+		{"named", "watchdog"},
 	}},
-	{dir: "internal/values", only: []string{"internal/base", "internal/format"}},
 	{dir: "."}, // the root package alone
 	{dir: "internal/engine", levels: [][]string{
 		{"arrival", "limits", "wording"},
@@ -194,7 +194,7 @@ func TestPackagesImportOnlyLowerLayers(t *testing.T) {
 
 func TestUpwardImportsAreRefused(t *testing.T) {
 	for importer, imported := range map[string]string{
-		".":                            "internal/values/codecs",
+		".":                            "internal/engine/call",
 		"flow":                         "flow/window",
 		"internal/engine/scheduler":    "internal/engine",
 		"internal/kafka/producer":      "internal/state/consumer/keyorder",

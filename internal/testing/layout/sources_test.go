@@ -19,7 +19,7 @@ func TestRootHoldsOnlyThePublicAPI(t *testing.T) {
 	pkg, err := build.ImportDir(root, 0)
 	require.NoError(t, err)
 	require.ElementsMatch(t, strings.Fields(`doc.go persistence.go groupcommit.go recovery.go fence.go deadline.go options.go
-		loop.go partition.go snapshot.go query.go health.go trace.go errors.go
+		loop.go partition.go snapshot.go state.go query.go health.go trace.go errors.go
 		ownership.go takeover.go hooks.go`),
 		pkg.GoFiles, "new machinery belongs in an internal package")
 }
