@@ -114,6 +114,10 @@ func (t *Tracker) GetValue(r *kgo.Record, s *State, id string) (Value, error) {
 
 // PutValue copies a value of the record's key into the call. deadline is a time in milliseconds, 0 for none, or KeepDeadline.
 func (t *Tracker) PutValue(r *kgo.Record, s *State, v *Value, deadline int64) error {
+	if isInput := r.Offset >= 0; isInput && len(r.Key) > 0 {
+		t.cfg.Keys.Changed(r.Key) // it may log, so it precedes the lock
+	}
+
 	a, err := t.lockOwnCall(r, errOutsideCall)
 	if err != nil {
 		return err
@@ -123,9 +127,6 @@ func (t *Tracker) PutValue(r *kgo.Record, s *State, v *Value, deadline int64) er
 	if a.isExpiry() && deadline > 0 && deadline <= a.tick.time.UnixMilli() {
 		return fmt.Errorf("the deadline %s is not after the running expiry, so the expiries might never end; count it from the record's Timestamp",
 			formatTime(time.UnixMilli(deadline)))
-	}
-	if a.tick == nil {
-		t.cfg.Keys.Changed(r.Key)
 	}
 
 	index := a.useValueLocked(s, v.ID)

@@ -530,7 +530,7 @@ func TestADeployThatAddsATickReportsTheInterruptedSweepAndLeavesItToTheNextTick(
 		slowSweep := sweep(func() { visits.Add(1); time.Sleep(time.Millisecond) })
 		sleepUntil(30 * time.Second)
 		p := withTicks(slowSweep)(w, doNothing, smallTransactions)
-		w.Eventually("the sweep has begun", func() bool { return visits.Load() > sweptStates/4 })
+		w.Eventually("the sweep has begun", func() bool { return visits.Load() > sweptStates+sweptStates/4 }) // after its rehearsal
 		require.NoError(t, p.stop(t))
 		require.NotEmpty(t, w.Values(0))
 

@@ -47,7 +47,7 @@ func TestAPromotedStandbyFinishesAnInterruptedSweep(t *testing.T) {
 		})
 
 		sleepUntil(time.Minute)
-		w.Eventually("the sweep has begun", func() bool { return ownerVisits.Load() > sweptStates/4 })
+		w.Eventually("the sweep has begun", func() bool { return ownerVisits.Load() > sweptStates+sweptStates/4 }) // after its rehearsal
 		require.NoError(t, owner.stop(t))
 
 		produceAt(w, time.Now(), "next")
