@@ -255,8 +255,8 @@ func (p *Partition) scan(ctx context.Context, prefix string, yield func(Snapshot
 // A tick's writes commit in one transaction, which may be as large as [MemoryBudget]. Each state counts with 200 bytes more than its size,
 // so the default allows about a million small states. A larger tick fails before anything commits, unless it is a sweep.
 //
-// A sweep writes only in the body of a scan, deletes each scanned state for which it writes, and stores no state that one of its scans has passed.
-// It can have any size. Beyond half of [MaxBytesPerTransaction], fn is called twice: a rehearsal drops its writes, and the second call
+// A sweep writes only in the body of a scan, deletes each scanned state for which it writes, stores no state that one of its scans has
+// passed, and does not read the result afterwards. It can have any size. Beyond half of [MaxBytesPerTransaction], fn is called twice: a rehearsal drops its writes, and the second call
 // commits them in parts. After an interruption, the next owner repeats the tick for the remaining states. So the body of such a scan must not depend
 // on variables that it has changed for earlier states.
 //
@@ -298,9 +298,9 @@ func (m *Module) checkDeclarationsLocked(kind pollloop.Kind) error {
 		return fmt.Errorf("persistence: %v: State and DropState work only with ProcessSequentially and ProcessAtomically", kind)
 	case !m.declared.IsEmpty() && m.cfg.stateless:
 		return fmt.Errorf("persistence: State: %w", ErrStateless)
-	case len(m.ticks) > 0 && len(m.cfg.user.Topics) > 1 && m.cfg.mergeWait == 0:
-		return errors.New("persistence: OnTick with several inputs needs a MergeWait above 0s, because no timestamp " +
-			"could otherwise advance the ticks of a backlog; remove MergeWait(0)")
+	case (len(m.ticks) > 0 || m.declared.HasDeadlines()) && len(m.cfg.user.Topics) > 1 && m.cfg.mergeWait == 0:
+		return errors.New("persistence: OnTick or OnExpiry with several inputs needs a MergeWait above 0s, because the records " +
+			"of a backlog would otherwise not be in the order of their times; remove MergeWait(0)")
 	}
 	return m.mu.declarationErr
 }

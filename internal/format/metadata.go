@@ -100,7 +100,7 @@ type Metadata struct {
 	// RecoversKeys is set if the owner's program uses Module.Recover. It is a hint that lets the next owner
 	// read the snapshots before its first record arrives.
 	RecoversKeys bool
-	// States has the StateHash of each named state that the last owner with any has declared.
+	// States has the StateHash of each named state that the last owner with any has declared or dropped.
 	States []string
 	// Format is the snapshot format of the partition; 0 and 1 both mean the original one. It is set only in
 	// the commit of the primary input. Any later format is stored with a sentinel; see hasSentinel.

@@ -65,9 +65,6 @@ func (s *State) Declare(all *pollloop.Declarations, codecCount int) error {
 	if err := checkCodec(s.codec, codecCount); err != nil {
 		return fmt.Errorf("%s: %w", name, err)
 	}
-	if len(all.States) == maxStates {
-		return fmt.Errorf("%s: a module can have at most %d states; for more values, use Sub", name, maxStates)
-	}
 
 	s.err = nil
 	s.headers = s.headersOf(s.codec.Version())
@@ -94,6 +91,9 @@ func checkName(all *pollloop.Declarations, name string) error {
 	}
 	if all.States[name] != nil || slices.Contains(all.Dropped, name) {
 		return fmt.Errorf("the name %q was passed to State or DropState before", name)
+	}
+	if len(all.States)+len(all.Dropped) == maxStates {
+		return fmt.Errorf("%s: a module can have at most %d states; for more values, use Sub", name, maxStates)
 	}
 	return nil
 }

@@ -155,8 +155,10 @@ func (e *expirer) runUntil(until int64, polledRecords int) bool {
 }
 
 func (e *expirer) runEach(pop func() (deadlines.Entry, bool), polledRecords int) bool {
+	own := e.sequence.Tracker.ownership
 	for entry, isDue := pop(); isDue; entry, isDue = pop() {
-		if !e.run(entry, polledRecords) {
+		own.MarkProgress() // any number of entries in a row may need no call
+		if own.TakeoverCtx.Err() != nil || !e.run(entry, polledRecords) {
 			return false
 		}
 	}

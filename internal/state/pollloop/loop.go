@@ -16,7 +16,7 @@ type Loop struct {
 	usesRecover  atomic.Bool  // the program has called Module.Recover
 	usesContexts atomic.Bool  // the program finds ownerships by their contexts, so a record's context ends with its ownership
 
-	misplaced placement.Prefixes // of the states that lie outside the partitions of their keys
+	misplaced placement.KeyShapes // of the states that lie outside the partitions of their keys
 
 	warnings sync.Map       // the set of the messages that were passed to isFirstWarning
 	warned   hazardWarnings // which warnings of OrderChecks have been logged

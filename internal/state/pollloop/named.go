@@ -108,7 +108,8 @@ func (t *Tracker) GetValue(r *kgo.Record, s *State, id string) (Value, error) {
 	defer a.Unlock()
 
 	found := table.Copy{OmitsKey: true}
-	err = a.readLocked(&a.states[a.useValueLocked(s, id)], &found)
+	index := a.useValueLocked(s, id)
+	err = a.readLocked(&a.states[index], &found)
 	return Value{ID: id, Data: found.Value, Headers: found.OwnHeaders()}, err
 }
 

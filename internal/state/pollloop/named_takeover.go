@@ -87,7 +87,7 @@ func (b *runnerBase) checkNames(ctx context.Context, declared *Declarations) err
 	}
 
 	var hashes []string
-	for _, name := range names {
+	for _, name := range slices.Concat(names, declared.Dropped) { // a dropped state is not new to the program of a rollback
 		hashes = append(hashes, format.StateHash(name))
 	}
 	b.Metadata.SetStates(hashes)

@@ -144,17 +144,18 @@ func (s *schedule) catchUpBefore(at, maxEvery int64) int64 {
 // witnesses is the number of following records that confirmedTime needs.
 const witnesses = 2
 
-// confirmedTime returns the time to which a record's timestamp advances a partition that has reached a time. later has the timestamps of
-// the following records. One record from a fast clock is outvoted, and one from a slow clock is ignored. With 10:20 reached:
+// confirmedTime returns the time to which a record's timestamp advances the clock. later has the timestamps of
+// the following records. One record from a fast clock is outvoted, and one from a slow clock is ignored. With a tick each minute, and the clock at 10:20:
 //
 //	timestamp   later          result
 //	10:45       10:21, 10:22   10:21, because its clock is fast
 //	10:45       10:21, 10:46   10:45, because the next clock is slow
 //	10:45       10:21          10:21
 //	10:45       10:15          10:45, because the next record is late anyway
-func confirmedTime(reached, timestamp int64, later []int64) int64 {
+func (s *schedule) confirmedTime(timestamp int64, later []int64) int64 {
+	reached := s.clock.Time
 	isOneLateRecord := len(later) == 1 && later[0] < reached
-	if len(later) == 0 || isOneLateRecord || slices.Max(later) >= timestamp {
+	if len(later) == 0 || isOneLateRecord || slices.Max(later) >= s.lastAt(timestamp) {
 		return timestamp
 	}
 

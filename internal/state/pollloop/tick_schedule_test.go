@@ -92,7 +92,8 @@ func TestOnlyTheSameTicksContinueAnUnfinishedTime(t *testing.T) {
 }
 
 func TestTheFollowingRecordsOutvoteOneWrongClock(t *testing.T) {
-	const reached, timestamp = 20, 45
+	const timestamp = 45
+	s := newSchedule(ticksEvery(10), format.TickClock{Time: 20})
 	for name, c := range map[string]struct {
 		later []int64
 		want  int64
@@ -104,8 +105,9 @@ func TestTheFollowingRecordsOutvoteOneWrongClock(t *testing.T) {
 		"a fast clock before a late record":   {[]int64{15, 22}, 22},
 		"a slow clock follows":                {[]int64{21, 46}, timestamp},
 		"a slow clock comes second":           {[]int64{46, 21}, timestamp},
+		"a slow clock and jitter":             {[]int64{21, 44}, timestamp},
 		"the last record is late":             {[]int64{15}, timestamp},
 	} {
-		require.Equal(t, c.want, confirmedTime(reached, timestamp, c.later), name)
+		require.Equal(t, c.want, s.confirmedTime(timestamp, c.later), name)
 	}
 }

@@ -285,8 +285,10 @@ func TestARollbackKeepsAStateAndARenameIsRefused(t *testing.T) {
 		require.Equal(t, want, namedValues(w))
 
 		count("c", "a", "-b")
+		count("b", "a") // another rollback
+		count("c", "a", "-b")
 		count("d", "a", "c")
-		require.Equal(t, map[string]string{`a["ann"]`: "2", `c["ann"]`: "1", `c["bob"]`: "1", `d["ann"]`: "1"}, namedValues(w))
+		require.Equal(t, map[string]string{`a["ann"]`: "2", `c["ann"]`: "2", `c["bob"]`: "1", `d["ann"]`: "1"}, namedValues(w))
 	})
 }
 

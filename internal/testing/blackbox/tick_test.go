@@ -376,25 +376,59 @@ func reportTotal(visit func()) onTick {
 }
 
 func TestATotalAfterALargeScanIsRightAfterACrash(t *testing.T) {
-	for name, crashAt := range map[string]int64{"in the rehearsal": sweptStates / 2, "in the second call": sweptStates * 3 / 2} {
+	storageTest(t, func(t *testing.T, w *kit.Env, storage ...persistence.Option) {
+		opts := append(storage, smallTransactions)
+		storeStatesToSweep(t, w, opts...)
+
+		var visits atomic.Int64
+		start := withTicks(reportTotal(func() {
+			if isAfterRehearsal := visits.Add(1) == sweptStates*3/2; isAfterRehearsal {
+				panic(errInjected)
+			}
+		}))
+		sleepUntil(30 * time.Second)
+		require.ErrorContains(t, start(w, doNothing, opts...).result(t), errInjected.Error())
+		require.Len(t, w.Values(0), sweptStates)
+
+		start.runFor(t, w, 40*time.Second, doNothing, opts...)
+		require.Equal(t, []string{strconv.Itoa(sweptStates)}, outputValues(w))
+		require.Empty(t, w.Values(0))
+	})
+}
+
+func TestATickThatReadsAfterItsLargeScanCommitsAsOne(t *testing.T) {
+	for name, isSwept := range map[string]func(m *persistence.Module, tick *kgo.Record) bool{
+		"Recover": func(m *persistence.Module, tick *kgo.Record) bool { return textOf(m, tick, "k0") == "" },
+		"Scan": func(m *persistence.Module, tick *kgo.Record) bool {
+			left, _ := scanKeys(m, tick, "k", nil)
+			return len(left) == 0
+		},
+		"a panic": func(m *persistence.Module, tick *kgo.Record) bool {
+			if textOf(m, tick, "k0") != "" {
+				panic("only a rehearsal gets here")
+			}
+			return true
+		},
+	} {
 		t.Run(name, func(t *testing.T) {
-			storageTest(t, func(t *testing.T, w *kit.Env, storage ...persistence.Option) {
-				opts := append(storage, smallTransactions)
-				storeStatesToSweep(t, w, opts...)
-
-				var visits atomic.Int64
-				start := withTicks(reportTotal(func() {
-					if visits.Add(1) == crashAt {
-						panic(errInjected)
+			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+				storeStatesToSweep(t, w)
+				var isWhole atomic.Bool
+				trace := persistence.Trace{Transaction: func(info persistence.TransactionInfo) {
+					if info.Records > 2*sweptStates {
+						isWhole.Store(true)
 					}
-				}))
-				sleepUntil(30 * time.Second)
-				require.ErrorContains(t, start(w, doNothing, opts...).result(t), errInjected.Error())
-				require.Len(t, w.Values(0), sweptStates)
+				}}
 
-				start.runFor(t, w, 40*time.Second, doNothing, opts...)
-				require.Equal(t, []string{strconv.Itoa(sweptStates)}, outputValues(w))
-				require.Empty(t, w.Values(0))
+				report := onTick{time.Minute, func(m *persistence.Module, tick *kgo.Record) error {
+					if err := sweep(func() {}).fn(m, tick); err != nil || !isSwept(m, tick) {
+						return err
+					}
+					return emitText(m, tick, "done")
+				}}
+				withTicks(report).runFor(t, w, 70*time.Second, doNothing, smallTransactions, persistence.WithTrace(trace))
+				require.True(t, isWhole.Load())
+				require.Equal(t, []string{"done"}, outputValues(w)[sweptStates:])
 			})
 		})
 	}
