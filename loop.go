@@ -237,9 +237,9 @@ func (p *Partition) scan(ctx context.Context, prefix string, yield func(Snapshot
 // Compare deadlines with the tick's Timestamp, not with time.Now. The results are then the same on a backlog as under live traffic,
 // because the partition's time advances only in these ways:
 //
-//   - To the timestamp of the next record, or only to that of the two following records if both are earlier. So one wrong clock among
-//     right ones has no effect. A timestamp is ignored if it is more than a second in the future, and while the records
-//     of another input wait behind such a timestamp or behind an open transaction; see [MergeWait], which must not be 0.
+//   - To the timestamp of the next record, unless the two following records lie between the partition's time and the tick. So
+//     one fast clock among right ones starts no tick. A timestamp is also ignored if it is more than a second in the future,
+//     and while the records of another input wait behind such a timestamp or behind an open transaction; see [MergeWait].
 //   - To a time of the wall clock, once all records are processed that were written by then. Ticks are thus prompt on a quiet topic,
 //     but wait during an outage and behind an open transaction. [PartitionHealth].Tick reports the wait.
 //
@@ -255,10 +255,10 @@ func (p *Partition) scan(ctx context.Context, prefix string, yield func(Snapshot
 // A tick's writes commit in one transaction, which may be as large as [MemoryBudget]. Each state counts with 200 bytes more than its size,
 // so the default allows about a million small states. A larger tick fails before anything commits, unless it is a sweep.
 //
-// A sweep writes only in the body of a scan, deletes each scanned state for which it writes, stores no state that one of its scans has
-// passed, and does not read the result afterwards. It can have any size. Beyond half of [MaxBytesPerTransaction], fn is called twice: a rehearsal drops its writes, and the second call
-// commits them in parts. After an interruption, the next owner repeats the tick for the remaining states. So the body of such a scan must not depend
-// on variables that it has changed for earlier states.
+// A sweep writes only in the body of a scan, and deletes each scanned state for which it writes. It stores no state that the scan has passed, and
+// afterwards neither reads a state nor scans that prefix again. A sweep can have any size. Beyond half of [MaxBytesPerTransaction], fn is called twice:
+// a rehearsal drops its writes, and the second call commits them in parts. After an interruption, the next owner repeats the tick for the
+// remaining states. So the body of such a scan must not depend on variables that it has changed for earlier states.
 //
 // No tick is left out because it is slow. The partition falls behind instead, which its lag and [PartitionHealth].Tick show.
 func (m *Module) OnTick(every time.Duration, fn func(tick *kgo.Record) error) {

@@ -28,7 +28,8 @@ import (
 //	// in the loop's function:
 //	return orders.PutUntil(record, order, record.Timestamp.Add(time.Hour))
 //
-// The methods take the record of the running call, which must have a key, and use only that key's values. Their writes commit with the
+// A State has the methods of [Value] for the key's plain value.
+// They take the record of the running call, which must have a key, and use only that key's values. Their writes commit with the
 // record, like those of [Module.Write]. An error is returned, and also fails the call, unless the record then becomes a dead letter.
 type State[T any] struct {
 	Value[T] // the key's plain value
@@ -69,8 +70,8 @@ type Codec[S any] interface {
 // that is set, is refused. [Module.Recover], [Module.Scan] and [Module.Get] do not see the values of named states.
 //
 // A program leaves the values of a state that it does not declare untouched, so that a deploy can be rolled back. If it also declares a
-// new state, that looks like a rename, and the partition is refused with [ErrSnapshotFormat]. Declare the old state too, and move each
-// value at its key's next record, or delete the old values with [Module.DropState].
+// new state, that looks like a rename, and the partition is refused with [ErrSnapshotFormat]. Keep the old name, or delete
+// the old values with [Module.DropState].
 func (m *Module) State[T any](name string, codec ...Codec[T]) *State[T] {
 	typed := codecs.JSON[T](1)
 	if len(codec) > 0 {
@@ -141,7 +142,7 @@ func (s *State[T]) All(r *kgo.Record) iter.Seq2[Entry[T], error] {
 // A key's records and expiries run in the order of their times, under live traffic, on a backlog and after downtime. An expiry precedes a record of the
 // same time. Without such a record, a value expires once the wall clock has passed its deadline and the records that were written by
 // then are processed. That is usually within 200 ms; [PartitionHealth].Tick reports a longer wait. A timestamp that is over a second
-// in the future expires nothing. With several inputs, a key's records keep their order only as far as the merge does; see [MergeWait].
+// in the future when it is read expires nothing. With several inputs, a key's records keep their order only as far as the merge does; see [MergeWait].
 //
 // So that idle keys do not fill the memory on a long backlog, their values also expire once 10,000 records in a row have passed
 // the deadline, or most of 10,000 records have passed it by an hour.

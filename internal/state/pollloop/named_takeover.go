@@ -80,7 +80,7 @@ func (b *runnerBase) checkNames(ctx context.Context, declared *Declarations) err
 
 		ignored := slices.DeleteFunc(stored, func(name string) bool { return declared.States[name] != nil || slices.Contains(declared.Dropped, name) })
 		if len(added) > 0 && len(ignored) > 0 {
-			t.ownership.Terminate(t.ownership.FormatError(fmt.Errorf("the state %q is new, and the stored state %q is not declared, as after a rename; "+
+			t.ownership.Terminate(t.ownership.FormatError(fmt.Errorf("this program adds the state %q, and does not declare the stored state %q, as after a rename; "+
 				"to keep the stored values, declare %[2]q again, and to delete them, call DropState(%[2]q)", added[0], ignored[0])))
 			return t.ownership.ReleaseReason()
 		}

@@ -145,22 +145,17 @@ func (s *schedule) catchUpBefore(at, maxEvery int64) int64 {
 const witnesses = 2
 
 // confirmedTime returns the time to which a record's timestamp advances the clock. later has the timestamps of
-// the following records. One record from a fast clock is outvoted, and one from a slow clock is ignored. With a tick each minute, and the clock at 10:20:
+// the following records, and is overwritten. One record from a fast clock is outvoted, and one from a slow clock is ignored. With a tick each minute, and the clock at 10:20:
 //
 //	timestamp   later          result
 //	10:45       10:21, 10:22   10:21, because its clock is fast
 //	10:45       10:21, 10:46   10:45, because the next clock is slow
 //	10:45       10:21          10:21
-//	10:45       10:15          10:45, because the next record is late anyway
+//	10:45       10:15, 10:16   10:45, because those records are late anyway
 func (s *schedule) confirmedTime(timestamp int64, later []int64) int64 {
-	reached := s.clock.Time
-	isOneLateRecord := len(later) == 1 && later[0] < reached
-	if len(later) == 0 || isOneLateRecord || slices.Max(later) >= s.lastAt(timestamp) {
+	later = slices.DeleteFunc(later, func(t int64) bool { return t < s.clock.Time-maxTimestampLead.Milliseconds() })
+	if len(later) == 0 || slices.Max(later) >= s.lastAt(timestamp) {
 		return timestamp
 	}
-
-	if earliest := slices.Min(later); earliest >= reached {
-		return earliest
-	}
-	return slices.Max(later)
+	return slices.Min(later)
 }

@@ -92,21 +92,22 @@ func TestOnlyTheSameTicksContinueAnUnfinishedTime(t *testing.T) {
 }
 
 func TestTheFollowingRecordsOutvoteOneWrongClock(t *testing.T) {
-	const timestamp = 45
-	s := newSchedule(ticksEvery(10), format.TickClock{Time: 20})
+	const timestamp = 45_000
+	s := newSchedule(ticksEvery(10_000), format.TickClock{Time: 20_000})
 	for name, c := range map[string]struct {
 		later []int64
 		want  int64
 	}{
 		"the last record":                     {nil, timestamp},
-		"right clocks":                        {[]int64{45, 50}, timestamp},
-		"a fast clock":                        {[]int64{21, 22}, 21},
-		"a fast clock before the last record": {[]int64{21}, 21},
-		"a fast clock before a late record":   {[]int64{15, 22}, 22},
-		"a slow clock follows":                {[]int64{21, 46}, timestamp},
-		"a slow clock comes second":           {[]int64{46, 21}, timestamp},
-		"a slow clock and jitter":             {[]int64{21, 44}, timestamp},
-		"the last record is late":             {[]int64{15}, timestamp},
+		"right clocks":                        {[]int64{45_000, 50_000}, timestamp},
+		"a fast clock":                        {[]int64{21_000, 22_000}, 21_000},
+		"a fast clock and jitter":             {[]int64{19_999, 19_998}, 19_998},
+		"a fast clock before the last record": {[]int64{21_000}, 21_000},
+		"a fast clock before a late record":   {[]int64{15_000, 22_000}, 22_000},
+		"a slow clock follows":                {[]int64{21_000, 46_000}, timestamp},
+		"a slow clock comes second":           {[]int64{46_000, 21_000}, timestamp},
+		"a slow clock and jitter":             {[]int64{21_000, 44_999}, timestamp},
+		"late records follow":                 {[]int64{15_000, 16_000}, timestamp},
 	} {
 		require.Equal(t, c.want, s.confirmedTime(timestamp, c.later), name)
 	}

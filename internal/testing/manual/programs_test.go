@@ -18,11 +18,11 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kfake"
+	"github.com/twmb/franz-go/pkg/kgo"
 	"go.uber.org/goleak"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/fakekafka"
-	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/subprocess"
 )
 
@@ -312,19 +312,29 @@ func rebuild(t *testing.T, cluster *kfake.Cluster) {
 	}, persistence.OnMismatch(persistence.OffsetMissing, persistence.Rebuild))
 }
 
-// counts returns the counts that the partition's next owner would recover. A state is a number, or an object with the field Orders.
+// counts returns the committed counts in the snapshot topic. A state is a number, or an object with the field Orders.
 func counts(t *testing.T, cluster *kfake.Cluster) map[string]string {
+	const topic = "orders-count"
+	cl := connect(t, cluster, kgo.ConsumeTopics(topic), kgo.FetchIsolationLevel(kgo.ReadCommitted()), kgo.KeepControlRecords())
+	defer cl.Close()
+
 	counts := make(map[string]string)
-	own(t, cluster, func(ctx context.Context, p *persistence.Partition) error {
-		state, err := kit.RecoverStates(ctx, p)
-		for key, s := range state {
-			counts[key] = string(s.Value)
-			if customer := new(struct{ Orders json.Number }); json.Unmarshal(s.Value, customer) == nil {
+	for next, end := int64(0), cluster.PartitionInfo(topic, 0).HighWatermark; next < end; {
+		for _, r := range cl.PollFetches(t.Context()).Records() {
+			next = r.Offset + 1
+			key := string(format.OwnerOf(r.Key))
+			var customer struct{ Orders json.Number }
+			switch {
+			case r.Attrs.IsControl():
+			case r.Value == nil:
+				delete(counts, key)
+			case json.Unmarshal(r.Value, &customer) == nil:
 				counts[key] = customer.Orders.String()
+			default:
+				counts[key] = string(r.Value)
 			}
 		}
-		return err
-	})
+	}
 	return counts
 }
 
