@@ -22,6 +22,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/kafkafence/persistence"
+	stored "github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/subprocess"
 )
@@ -322,7 +323,7 @@ func counts(t *testing.T, cluster *kfake.Cluster) map[string]string {
 	for next, end := int64(0), cluster.PartitionInfo(topic, 0).HighWatermark; next < end; {
 		for _, r := range cl.PollFetches(t.Context()).Records() {
 			next = r.Offset + 1
-			key := string(format.OwnerOf(r.Key))
+			key := string(stored.OwnerOf(r.Key))
 			var customer struct{ Orders json.Number }
 			switch {
 			case r.Attrs.IsControl():
