@@ -136,7 +136,7 @@ func (r *run) checkValueQueries(ctx context.Context, m *member, partition int32)
 				return err
 			}
 			if got != stored[s].value {
-				return fmt.Errorf("Query of %s returns %v instead of %v", s, got, stored[s].value)
+				return fmt.Errorf("the call of Query of %s returns %v instead of %v", s, got, stored[s].value)
 			}
 		}
 	}

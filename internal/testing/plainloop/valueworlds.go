@@ -26,7 +26,7 @@ func (m moduleValues) at(s slot) persistence.Value[value] {
 func (m moduleValues) get(s slot) (value, error) {
 	v, found, err := m.at(s).Get(m.record)
 	if err == nil && found != (v != value{}) {
-		return v, fmt.Errorf("Get of %s returns %v and %t", s, v, found)
+		return v, fmt.Errorf("the call of Get of %s returns %v and %t", s, v, found)
 	}
 	return v, err
 }
@@ -43,7 +43,7 @@ func (m moduleValues) all(key, state string) (map[string]value, error) {
 			return nil, err
 		}
 		if len(values) > 0 && entry.ID <= previous {
-			return nil, fmt.Errorf("All yields the ID %q after %q", entry.ID, previous)
+			return nil, fmt.Errorf("the call of All yields the ID %q after %q", entry.ID, previous)
 		}
 
 		values[entry.ID] = entry.Value
