@@ -358,8 +358,7 @@ const (
 	// from that offset on, so that a reset repeats none of those. To reprocess the input on purpose, choose Rebuild.
 	//
 	// For example, offset 90 wrote the last snapshot, offset 95 became a dead letter, and you rewind the group to 0.
-	// The partition resumes after the records that committed with that snapshot, at offset 91 or later. If offset 95
-	// is processed again, "fencectl redrive" withholds its old dead letter.
+	// The partition resumes after the records that committed with that dead letter, at offset 96 or later.
 	OffsetBehind
 	// OffsetBelowInput means that retention or DeleteRecords removed events from the input log before
 	// they were processed.
@@ -389,7 +388,7 @@ const (
 	// if the last owner wrote snapshots in only one or two transactions. This also takes a compacted last
 	// record, an abort around that owner's takeover, or an earlier commit that counts no markers, such as a tool's.
 	SnapshotsTruncated
-	// SnapshotsEmptied means that DeleteRecords removed all snapshots on which the last commit depends.
+	// SnapshotsEmptied means that DeleteRecords or retention removed snapshots on which the last commit depends.
 	// It also occurs if a tool or another program committed an offset past the start of the input and no
 	// snapshots exist. In that case, Accept is correct for a new service that is meant to start at that
 	// offset.
@@ -419,6 +418,15 @@ const (
 	// Choose Accept only if your producers keep each key in its partition. The service then also keeps running while its input
 	// grows, and does not stop with [ErrPartitionMismatch].
 	PartitionCountChanged
+	// SplitKey means that a record's key has no state in the record's partition, but has one where the partitioner of the
+	// stored states puts the key. The usual cause is a second producer with another partitioner. Unlike the other mismatches,
+	// it concerns one record, which can become a dead letter: [Module.Recover], a read of a [State], or the event of a flow
+	// or job fails with [ErrPartitioner]. Accept gives such keys a second state.
+	//
+	// A key in its expected partition is not checked. For any other, the member reads the expected partition of the snapshot
+	// topic, and keeps about 20 bytes for each of its keys, outside [MemoryBudget]. So a key still gets two states if its misplaced
+	// record comes first, or if both records are processed at about the same time. Health.SplitKeys reports those.
+	SplitKey
 )
 
 // String returns the name of the constant.

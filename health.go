@@ -157,8 +157,8 @@ type Health struct {
 	// recovered states. In a loop, it sees the snapshots of [Snapshot.Update] and [NewSnapshot]. It does not check a flow with
 	// Spec.Key, or the keys for which a loop's or flow's [InputPartitioner] returns -1, as [AnyPartition] does.
 	//
-	// A member that lacks some partitions may never see a key twice. So it also sets SplitKeys if two of [Murmur2], [CRC32] and
-	// [FNV1a] have placed its keys. fencectl doctor compares all partitions.
+	// These are the splits that [SplitKey] has not prevented. A member that lacks some partitions may never see a key twice,
+	// but fencectl doctor compares all partitions.
 	SplitKeys string `json:",omitempty"`
 
 	// Store describes the local copies of the state. It is nil if the member keeps no copies, or has not opened
@@ -523,6 +523,9 @@ type MergeWaitInfo struct {
 	Position int64 // the next offset to read
 	End      int64 // the offset to reach; -1 if it is not known yet
 	Waited   time.Duration
+
+	// Transaction describes an open transaction after a wait of 10 s. It has the transactional ID if the ACLs allow Describe on that.
+	Transaction string `json:",omitempty"`
 }
 
 // Lag is the consumer lag of one assigned partition of one input. It is measured in offsets, not

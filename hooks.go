@@ -79,6 +79,7 @@ func (p partitionHooks) ReportWaits(waits func() stall.Flow)    { p.watchdog.Rep
 func (p partitionHooks) PastUntil() time.Time                   { return p.m.cfg.pastUntil }
 func (p partitionHooks) HandlerAllowance() time.Duration        { return p.m.watchdog.HandlerAllowance() }
 func (p partitionHooks) Failing() *failing.Tracker              { return &p.failing }
+func (p partitionHooks) CheckSession() error                    { return p.m.group.CheckSession() }
 func (p partitionHooks) Keys() *placement.Keys                  { return p.keys }
 func (p partitionHooks) Placement() *placement.Locator          { return p.m.placement }
 func (p partitionHooks) Meter() *consumer.Meter                 { return p.inputs.Meter() }

@@ -37,8 +37,8 @@ import (
 // goroutines that it waits for. Pass them the record's Context. A write copies its batch and returns, and Recover sees it, in
 // this call and in all later calls of the partition. Each partition has its own states. Several inputs are merged by timestamp.
 //
-// [Module.State] declares typed values with deadlines. [Module.Emit] writes output records, [Module.Scan] visits the states with a prefix, and [Module.OnTick] runs a function by time.
-// Outside the loop, [Module.Get] reads a committed state.
+// [Module.State] declares typed values with deadlines. [Module.Emit] writes output records, [Module.Scan] visits the states
+// with a prefix, and [Module.OnTick] runs a function by time. Outside the loop, [Module.Get] reads a committed state.
 //
 // Partitions run concurrently, up to [MaxConcurrentCalls], so fn must be safe for concurrent use. A slow call delays all later
 // records of its partition; [Module.ProcessAtomically] overlaps such calls. fn may retain the record, and must not call Close.
@@ -56,9 +56,9 @@ import (
 //   - The commit follows the return of fn, so effects outside Kafka can repeat. To act after the commit, use
 //     [Module.Run], or emit a record to a topic that a second loop reads.
 //   - A call's writes must fit into [MaxBytesPerTransaction]. A record that only the brokers reject stops the module.
-//   - After an offset reset, the partition resumes from the offset that its snapshots cover; see [OffsetBehind]. The records
-//     since its last snapshot are processed again, and so are all records of a [Stateless] module. If that snapshot was a
-//     tombstone and has expired, or an earlier owner has committed records out of order, the result may be inexact, which is logged.
+//   - After an offset reset, the partition resumes from the offset that its snapshots cover; see [OffsetBehind]. Only a
+//     [Stateless] module processes the records again. If the last record of the snapshot topic was a tombstone and has expired,
+//     or an earlier owner has committed records out of order, the result may be inexact, which is logged.
 func (m *Module) ProcessSequentially(ctx context.Context, fn func(*kgo.Record) error) error {
 	return m.runProcessor(ctx, pollloop.ProcessSequentially, fn)
 }
@@ -118,7 +118,7 @@ func (m *Module) runProcessor(ctx context.Context, kind pollloop.Kind, fn func(*
 	err = m.run(ctx)
 
 	// The module only logs a failure that comes after its shutdown has begun.
-	if failure := processor.Failure(); failure != nil && !errors.Is(err, failure) {
+	if failure := processor.Failure(); failure != nil && !isRepeated(failure, err) {
 		err = errors.Join(failure, err)
 	}
 
@@ -225,8 +225,8 @@ func (p *Partition) scan(ctx context.Context, prefix string, yield func(Snapshot
 // For a timeout or a TTL of each key, use the deadlines of a [State] instead. They cost nothing while a key is idle.
 //
 // Call OnTick before ProcessSequentially, once for each tick. Ticks of the same time run in the order of these calls, so
-// keep that order from one deploy to the next. If an argument is invalid, or the module runs another loop, that loop returns an
-// error. A call after the start stops the module.
+// keep that order from one deploy to the next. With several inputs, [MergeWait] must not be 0. If an argument is invalid,
+// or the module runs another loop, that loop returns an error. A call after the start stops the module.
 //
 // fn receives a record that has only a Context, a Topic, a Partition, and the multiple as its Timestamp. Use it like an input record
 // with [Module.Scan], [Module.Recover], [Module.Write], [Module.Emit] and [Snapshot.Update]. If fn returns nil, everything that it has
@@ -258,7 +258,8 @@ func (p *Partition) scan(ctx context.Context, prefix string, yield func(Snapshot
 // A sweep writes only in the body of a scan, and deletes each scanned state for which it writes. It stores no state that the scan has passed, and
 // afterwards neither reads a state nor scans that prefix again. A sweep can have any size. Beyond half of [MaxBytesPerTransaction], fn is called twice:
 // a rehearsal drops its writes, and the second call commits them in parts. After an interruption, the next owner repeats the tick for the
-// remaining states. So the body of such a scan must not depend on variables that it has changed for earlier states.
+// remaining states, unless its ticks have other intervals. So the body of such a scan must not depend on variables that it has
+// changed for earlier states.
 //
 // No tick is left out because it is slow. The partition falls behind instead, which its lag and [PartitionHealth].Tick show.
 func (m *Module) OnTick(every time.Duration, fn func(tick *kgo.Record) error) {

@@ -32,6 +32,7 @@ func TestMismatchesAndChoicesMatchPackageReconcile(t *testing.T) {
 		TombstonesExpired:  {reconcile.TombstonesExpired, Fail},
 
 		PartitionCountChanged: {reconcile.PartitionCountChanged, Fail},
+		SplitKey:              {reconcile.SplitKey, Fail},
 	}
 	require.Contains(t, Mismatch(len(all)).String(), "Mismatch(", "a mismatch is missing above")
 	for m, want := range all {

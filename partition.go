@@ -200,7 +200,7 @@ func (m *Module) newPartition(id int32, outages *outage.Tracker, firstBytes int)
 	own.WriteError = p.writeError
 	own.Outage = outages
 	own.Size = txnsize.New(firstBytes, m.cfg.txnTimeout)
-	p.keys = &placement.Keys{Splits: m.placement.Splits, Partition: id, Log: p.log}
+	p.keys = &placement.Keys{Splits: m.placement.Splits, Guard: m.placement.Guard, Partition: id, Log: p.log}
 	p.validator = p.newValidator()
 	p.tracker = m.loop.Track(own, p.trackerConfig())
 	p.recovery = recovery.New(own, p.recoveryConfig())
@@ -249,7 +249,7 @@ func (p *Partition) trackerConfig() pollloop.Config {
 			_, running := m.runningHandlers.Load(p)
 			return running
 		},
-		Load: p.loadForLookups, Keys: p.keys, PartitionOf: m.placement.PartitionOf, Validator: p.validator,
+		CheckSession: m.group.CheckSession, Load: p.loadForLookups, Keys: p.keys, PartitionOf: m.placement.PartitionOf, Validator: p.validator,
 	}
 }
 

@@ -25,7 +25,7 @@ func offlineModule(cfg config, inputs ...string) *Module {
 	m.throughput = consumer.NewThroughput()
 	m.group = &group.Member{Client: new(kgo.Client)}
 	m.topics = topics.NewSet(m.cfg.topicsConfig(), m.group.Client, nil)
-	m.placement = newPlacement(&m.cfg, m.topics, m.assigned.Len)
+	m.placement = newPlacement(&m.cfg, m.topics)
 	return m
 }
 

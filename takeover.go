@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"reflect"
 	"slices"
 	"time"
 
@@ -78,11 +79,6 @@ func (p *Partition) takeOver() error {
 	} else {
 		plan, err = t.makePlan(facts)
 	}
-	if errors.Is(err, errLostCommit) {
-		t.log.Warn("the group's offset is behind the step's last committed transaction; resuming from the position record", "offset", facts.Committed.Offset)
-		facts = facts.WithoutCommits()
-		plan, err = t.makePlan(facts)
-	}
 	if err != nil {
 		return err
 	}
@@ -104,12 +100,6 @@ func (t *takeover) phaseContext() (context.Context, context.CancelFunc) {
 func (t *takeover) prepare() (facts reconcile.Facts, err error) {
 	ctx, cancel := t.phaseContext()
 	defer cancel()
-
-	// The partitions of an assignment send the same lookups together, which saves round trips. In a test with virtual time, those
-	// may cost nothing, and a wait would never end while the application's goroutines wait for the takeover in a sync.Once.
-	if t.m.preflightTime > 0 {
-		ctx = wire.WithGathering(ctx)
-	}
 
 	earlierOutage, _ := t.ownership.Outage.Current() // read first, because a successful step suspends the outage
 
@@ -144,8 +134,19 @@ func (t *takeover) prepare() (facts reconcile.Facts, err error) {
 		t.secondaryCommits = append(t.secondaryCommits, input.Committed)
 	}
 
+	if t.hasOnlyPartitionStates() && facts.Growth.From < facts.Growth.To && !facts.Growth.IsMoving {
+		facts.Growth.HasNoKeys = true
+	}
+
 	// If the input can grow, the previous owner may have reached its stream time with more partitions than this member knows.
 	return facts, t.refreshPartitionCount(ctx)
+}
+
+// hasOnlyPartitionStates reports whether the service is a loop with AnyPartition, and this member has seen no state that belongs to a
+// record key. If it has, the producers may place keys by a function that the service does not know, and added partitions would move them.
+func (p *Partition) hasOnlyPartitionStates() bool {
+	isAny := reflect.ValueOf(p.m.cfg.inputPartitioner).Pointer() == reflect.ValueOf(AnyPartition).Pointer()
+	return isAny && p.tracker.Kind.IsAtomic() && p.m.declared.IsEmpty() && !p.keys.Splits.HasOwnStates()
 }
 
 // checkPartitionExists fails unless the module's topics have the partition, which may have been added since the start.
@@ -201,22 +202,19 @@ func (t *takeover) checkLastMarker(ctx context.Context, logEnd int64) error {
 	return errors.Join(errors.New("the snapshot topic lacks the marker of the last transaction"), t.m.producers.Guard.Err(t.id))
 }
 
-var errLostCommit = errors.New("the group has lost the offsets of a committed transaction")
-
 // makePlan decides where the inputs resume, and reports the mismatches (step 4). For a rebuild, it also collects the keys
-// to delete. It returns errLostCommit if the plan must be made without the group's commits.
+// to delete.
 func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 	facts.SkipsFinished = t.tracker.Kind.IsAtomic()
+	facts.HasTicks = len(t.m.ticks) > 0
 	facts.ResumesAfterReset = t.resumesAfterReset()
 	facts.Recovered = t.recoveredOrigins
 	plan, err := t.decideWithScans(&facts)
 	if err != nil {
 		return reconcile.Plan{}, err
 	}
-	if plan.TrustsCommits() && facts.HasLostCommit() {
-		return reconcile.Plan{}, errLostCommit
-	}
 	t.tombstones = facts.Tombstones
+	t.scannedTicks = facts.LogEnding().Ticks
 
 	// Unless a rebuild deletes the scanned records, this member must be able to interpret them.
 	if facts.Scanned != nil && !plan.Rebuild {
@@ -224,7 +222,6 @@ func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 			return reconcile.Plan{}, t.ownership.FormatError(err)
 		}
 		t.hasCollections = facts.Scanned.Kinds.HasCollections
-		t.scannedTicks = facts.Scanned.Ticks
 		if err := topics.CheckPrimary(t.m.topics.All(), *facts.Scanned, t.m.topics.PrimaryUnproven); err != nil {
 			return reconcile.Plan{}, err
 		}
@@ -258,6 +255,9 @@ func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 		}
 	}
 	t.reportFindings(plan, true)
+	if plan.HasLostCommit {
+		t.log.Warn("the group's commit is behind the last committed transaction; resuming after that transaction", "offset", facts.Committed.Offset)
+	}
 	if facts.Scanned != nil && facts.Scanned.EndsInsideTransaction && !plan.Rebuild {
 		t.log.Warn(warnIncompleteCopy)
 	}
@@ -400,8 +400,7 @@ func (t *takeover) reportFindings(plan reconcile.Plan, isApplied bool) {
 }
 
 const (
-	warnResetIgnored = "the offset reset repeats no record that the snapshots cover; later records are processed again, " +
-		"so do not replay their dead letters if they now succeed; to reprocess the input on purpose, " +
+	warnResetIgnored = "the offset reset repeats no record whose results have committed; to reprocess the input on purpose, " +
 		"stop all members, reset the offsets again, and start once with " + reconcile.Variable + "=OffsetBehind=Rebuild, " +
 		"which deletes the states and produces all outputs again, and gives wrong states if the input has gained partitions; see docs/operate/runbooks.md#rebuild-a-partition"
 	warnInexactResume = "a state contains records from the resume offset on, because an earlier owner has committed records out of order, " +
@@ -457,6 +456,7 @@ func (t *takeover) applyPlan(facts reconcile.Facts, plan reconcile.Plan) error {
 
 	cfg := t.commitConfig(facts)
 	cfg.InputsFrom = facts.InputsFrom(plan)
+	cfg.NeededFrom = facts.NeededFrom(plan, len(t.rebuildKeys))
 	t.setFence(&cfg)
 	previous := t.inheritMetadata(&cfg, facts, plan)
 	t.inheritProgress(&cfg, facts, previous, plan)
@@ -482,7 +482,8 @@ func (t *takeover) inheritClocks(previous format.Metadata, plan reconcile.Plan) 
 
 	// The ticks must continue from the same point as the states, so the snapshots decide unless the commit describes them.
 	replaysLostStates := plan.LosesSnapshots() && plan.From != reconcile.FromCommit
-	if isCommitLost := previous.Owner == ""; isCommitLost || replaysLostStates {
+	isCommitLost := previous.Owner == "" || (plan.HasLostCommit && t.scannedTicks.After(previous.Ticks))
+	if isCommitLost || replaysLostStates {
 		previous.Ticks = t.scannedTicks
 		previous.Timers = format.TimerClock{At: previous.Ticks.Time}
 	}
@@ -517,7 +518,7 @@ func (t *takeover) inheritBacklogs(facts reconcile.Facts, plan reconcile.Plan) {
 		in.WarnOfDuplicates(backlogs)
 	}
 
-	keepsState := !facts.Stateless && (facts.Positions == nil || !facts.Positions.HasNoState)
+	keepsState := !facts.Stateless && !facts.Positions.KeepsNoState()
 	mayBeRestored := plan.From == reconcile.FromSnapshots || plan.From == reconcile.FromStart
 	primary := backlogs.ByTopic[facts.Input]
 	isRebuilding := primary.IsRebuild() && t.inputs.All[0].ResumePosition().Offset < primary.End
@@ -692,6 +693,10 @@ func (t *takeover) guardAgainstGrowth(cfg *commit.Config, facts reconcile.Facts)
 	isAccepted := t.m.cfg.choice(PartitionCountChanged) == Accept
 	last, _ := format.ParseMetadata(facts.Committed.Metadata)
 
+	if growth.From < growth.To { // keys have moved, and the checks below decide about them
+		t.keys.Guard = nil
+	}
+
 	cfg.Partitions = growth.CountToStore(isAccepted)
 	cfg.InitialPartitions = growth.Initial
 	cfg.Keys = func() format.KeyUse { return max(last.Keys, t.inputs.Keys()) }
@@ -708,9 +713,13 @@ func (t *takeover) guardAgainstGrowth(cfg *commit.Config, facts reconcile.Facts)
 		return
 	}
 
-	cfg.OnGrowth = t.m.failForGrowth
+	cfg.OnGrowth = t.m.fail
 	cfg.NewGrowthCheck = func(usesTime bool) commit.GrowthCheck {
 		keys := cfg.Keys()
+		if t.hasOnlyPartitionStates() {
+			keys = format.NoKeys
+		}
+
 		switch {
 		case cfg.Draining && t.inputs.Primary.FetchedEnd() > cfg.DrainEnd:
 			return t.m.topics.RefuseUncheckedRecords(t.id)
@@ -723,11 +732,11 @@ func (t *takeover) guardAgainstGrowth(cfg *commit.Config, facts reconcile.Facts)
 }
 
 // inheritMetadata returns the previous owner's commit metadata. Each commit replaces the metadata, so the
-// fields that must outlive an ownership are carried over to cfg and the partition. If the group's commit has no
-// metadata, as after the offset has expired, the metadata in the position record is used.
+// fields that must outlive an ownership are carried over to cfg and the partition. If the last commit
+// has expired or is lost, the metadata in the position record is used.
 func (t *takeover) inheritMetadata(cfg *commit.Config, facts reconcile.Facts, plan reconcile.Plan) format.Metadata {
 	previous, hasState := format.ParseMetadata(facts.Committed.Metadata)
-	if !hasState && t.position != "" {
+	if (!hasState || plan.HasLostCommit) && t.position != "" {
 		previous, hasState = format.ParseMetadata(t.position)
 	}
 	t.hasEarlierCommit = hasState

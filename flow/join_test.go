@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"math/rand/v2"
+	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -19,6 +20,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/base/sealed"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -563,7 +565,7 @@ func TestAReadOnlyFoldWritesNoSnapshot(t *testing.T) {
 			}
 			return nil
 		}}
-		written := func() []string { return pairs(c.Read(c.Snapshots())) }
+		written := func() []string { return pairs(slices.DeleteFunc(c.Read(c.Snapshots()), format.IsCheckpoint)) }
 		m := c.Start(service(spec))
 		c.Produce(keyed("a", "1"), keyed("a", "?"), keyed("b", "?"))
 		c.Settle(m)

@@ -202,7 +202,8 @@ func (c *Cluster) Start(run Run) *Member {
 	// The finalizer of kgo's zstd decoder crashes the process if the decoder was created in a bubble.
 	// Each member needs its own option, because kgo reorders the codecs in place.
 	opts = append(opts, persistence.Kafka(kgo.ProducerBatchCompression(kgo.SnappyCompression())))
-	opts = append(opts, persistence.RecoveryMaxBytes(math.MaxInt)) // large enough for any RecoveryConcurrency that the service sets
+	opts = append(opts, persistence.RecoveryMaxBytes(math.MaxInt))                      // large enough for any RecoveryConcurrency that the service sets
+	opts = append(opts, persistence.OnMismatch(persistence.SplitKey, persistence.Fail)) // the default, which env overrides
 	// Settle waits for the time of every link, which a job otherwise passes on late if no result waits for it.
 	opts = append(opts, partitionapi.AwaitsAllTimesOption(func() bool { return c.activeSettleCalls.Load() > 0 }))
 	if c.stateless {

@@ -34,8 +34,8 @@ func By[K comparable, T any](s Stream[T], key func(T) K) Keyed[K, T] {
 // If only Filter, Map and TryMap lie between the source and a step other than a join or a lookup, the step reads
 // the source topic directly, without repartitioning. In that case, every record that passes the filters must
 // have a key, and all records of a key must be in the same partition. It does not matter which partitioner put
-// them there. Each member samples the keys. If it finds the same key in two of its partitions, it logs a
-// warning and sets the step's Health.SplitKeys. If you see this warning, use [By] instead.
+// them there. An event fails if its key has its state in another partition; see [persistence.SplitKey].
+// If your producers use different partitioners, use [By] instead.
 //
 // Events are always repartitioned if they come from a [Config.Feedback] topic, or go to a sliding [Aggregate],
 // or to a [Fold] that has both [Workers] and timers.

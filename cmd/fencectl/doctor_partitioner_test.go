@@ -73,7 +73,7 @@ func TestDoctorFindsTheSplitKeysOfAStepThatReadsItsSource(t *testing.T) {
 		visits := stream.From(job, "visits", stream.Source[string]{})
 		perMinute("direct", stream.ByRecordKey(visits)).To("out", nil, nil)
 		perMinute("linked", byValue(visits)).To("out", nil, nil)
-		f.start(job)
+		f.start(job, persistence.OnMismatch(persistence.SplitKey, persistence.Accept))
 
 		for partition := range int32(2) {
 			f.visit(partition, 0, "ann")

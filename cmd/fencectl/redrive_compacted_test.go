@@ -14,6 +14,7 @@ import (
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/redrive/redrivetest"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -108,7 +109,7 @@ func TestRedriveIntoACompactedTopicDoesNotReviveAKeyWhoseTombstoneIsGone(t *test
 	withPrices(t, func(f *jobFixture) {
 		f.produceRejected(priceRecord("tea", "1"))
 		f.produce(priceRecord("tea", ""))
-		require.NoError(f, f.cluster.DeleteRecords("prices", 0, 2))
+		require.NoError(f, fakekafka.DeleteRecords(f.cluster, "prices", 0, 2))
 		require.Contains(f, f.call(exitProblem, redrivePrices), `key "tea" has been deleted`)
 	})
 }

@@ -416,7 +416,7 @@ func (r *repartitionRun) copyBacklog(ctx context.Context, mover *repartition.Mov
 		return fmt.Sprintf("--group %s --prefix %s --input %s --snapshots %s", r.group, r.prefix, input, snapshots)
 	}
 	row := backlogRow{Records: copied}
-	row.Steps = append(row.Steps, fmt.Sprintf("Copy the state, with your connection options. It warns of unprocessed events in %s, which are copied unless a producer writes there from now on.\n"+
+	row.Steps = append(row.Steps, fmt.Sprintf("Revoke the producers' access to %s, so that none is forgotten. Then copy the state, with your connection options.\n"+
 		"   fencectl copy-state %s --to-input %s --to-snapshots %s --resume-at start", r.input, service(r.input, r.snapshots), r.newInput, newSnapshots))
 	if plan.NewInputPartitions() > plan.From {
 		row.Steps = append(row.Steps, fmt.Sprintf("Move the state in the copy.\n   fencectl repartition %s --from %d --partitioner %s --settled",

@@ -261,6 +261,48 @@ func TestTheNewInputMustKeepTheCopyOfTheBacklog(t *testing.T) {
 	})
 }
 
+func TestARecordAfterTheCopyOfTheBacklogIsNotLost(t *testing.T) {
+	key := keyWith(t, "moves", map[int]int32{2: 0, 3: 1})
+	withTwoPartitions(t, flowRunner(minuteCounts(t, "out")), func(s *operatedService) {
+		s.sendAmong(2, s.minute(0), key, "")
+		s.serve()
+		s.sendAmong(2, s.minute(0), key, "")
+		s.expandVisitsTo(3)
+		s.sendAmong(3, s.minute(0), key, "")
+		commands := s.copyBacklog()
+		require.NotContains(s, s.call(exitOK, commands[0]+" --dry-run"), "WARNING")
+
+		s.sendAmong(3, s.minute(0), key, "") // a producer was forgotten
+		require.Contains(s, s.call(exitProblem, commands[0]), "repeat fencectl repartition --to-input with a new, empty topic")
+
+		s.CreateTopic("newer", 2, nil)
+		s.call(exitOK, s.repartitionCommand()+" --to-input newer")
+		s.call(exitOK, strings.ReplaceAll(commands[0], "new", "newer"))
+		s.inputs, s.state = []string{"newer"}, "newer-snapshots"
+		s.sendAmong(2, s.minute(9), key, "")
+		s.serve()
+		require.Equal(s, []string{key + " 4"}, s.results())
+	})
+}
+
+func TestARepartitionDoesNotHideALostCommit(t *testing.T) {
+	key := keyWith(t, "moves", map[int]int32{2: 0, 4: 2})
+	withTwoPartitions(t, flowRunner(minuteCounts(t, "out")), func(s *operatedService) {
+		admin := kadm.NewClient(s.Admin)
+		s.sendAmong(2, s.minute(0), key, "")
+		s.serve()
+		earlier, err := admin.FetchOffsets(s.Ctx, s.group)
+		require.NoError(s, err)
+		s.sendAmong(2, s.minute(0), key, "")
+		s.serve()
+
+		require.NoError(s, admin.CommitAllOffsets(s.Ctx, s.group, earlier.Offsets()))
+		s.expandVisitsTo(4)
+
+		require.Contains(s, s.call(exitProblem, s.repartitionCommand()), "is behind the service's last transaction")
+	})
+}
+
 // Each producer has a key of its own. One learns of the growth at once, and the other after four minutes.
 func TestASlowProducerMakesNoEventOfAnotherKeyLateInTheCopy(t *testing.T) {
 	quick, slow := keyWith(t, "quick", map[int]int32{2: 0, 3: 1}), keyWith(t, "slow", map[int]int32{2: 0, 3: 2})

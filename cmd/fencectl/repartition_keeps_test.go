@@ -14,6 +14,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -198,7 +199,7 @@ func TestRepartitionRefusesAStateThatAnotherKeyHasWrittenEarlier(t *testing.T) {
 func TestRepartitionAcceptsAConfirmationForABatchThatHasPartlyExpired(t *testing.T) {
 	withJobFixture(t, 1, func(f *jobFixture) {
 		f.storeCountState([]string{"ann", "bob"}, 2, "", countState("ann", 1, ""), countState("bob", 1, ""))
-		require.NoError(f, f.cluster.DeleteRecords("visits", 0, 1))
+		require.NoError(f, fakekafka.DeleteRecords(f.cluster, "visits", 0, 1))
 		f.expandVisitsTo(2)
 
 		require.Contains(f, f.call(exitProblem, repartitionCount), "1 states that cannot be traced")
@@ -211,7 +212,7 @@ func TestRepartitionDoesNotTrustAStateThatIsInItsKeysPartitionByChance(t *testin
 	withJobFixture(t, 2, func(f *jobFixture) {
 		f.storeCountState([]string{ann, bob}, 2, "", countState(points, 0, ""), countState(bob, 1, ""))
 		f.Grow("j.count.state", 1)
-		require.NoError(f, f.cluster.DeleteRecords("visits", 0, 1))
+		require.NoError(f, fakekafka.DeleteRecords(f.cluster, "visits", 0, 1))
 		f.expandVisitsTo(4)
 
 		require.Contains(f, f.call(exitProblem, repartitionCount), "1 states that cannot be traced")

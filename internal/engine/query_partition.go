@@ -80,6 +80,9 @@ func (q pendingQuery) await(ctx context.Context) (scheduler.QueryResult, error) 
 	select {
 	case result := <-q.result:
 		result = q.driver.completeQuery(q.Key, result)
+		if err := q.driver.p.CheckSession(); err != nil {
+			return scheduler.QueryResult{}, fmt.Errorf("flow: key %q: %w: %w", q.Key, scheduler.ErrElsewhere, err)
+		}
 		return result, result.Err
 	case <-ctx.Done():
 		q.cancel()
@@ -99,6 +102,10 @@ func (d *driver) answerOf(key string, result scheduler.QueryResult) (a Answer, e
 
 // lacksState reports whether a key is known to have no committed state, without waiting for a commit. If not, only a query can tell.
 func (d *driver) lacksState(key string) bool {
+	if d.p.CheckSession() != nil {
+		return false
+	}
+
 	d.runner.Lock()
 	defer d.runner.Unlock()
 	return d.scheduler.Queries.Lacks(key)

@@ -15,12 +15,16 @@ type Metadata struct {
 	// commit is in effect: a later high watermark below it means that
 	// acknowledged snapshots are gone. Unknown where there is no snapshot topic.
 	End int64
+	// Start is an offset of the snapshot log below which the state needs no record: a later log start above it means that snapshots
+	// were deleted. It is set only in the commit of the primary input.
+	Start    int64
+	HasStart bool
 	// Markers is the number of transaction markers that End or PrimaryEnd counts, although they may take no offset.
 	Markers int64
 	// NoMarkers is set if transaction markers may take no offset, and End counts none.
 	NoMarkers bool
 	// Offset repeats the committed offset, to reveal a tool that has moved the offset and kept the metadata. Only a job's source step
-	// sets HasOffset.
+	// and a loop with state set HasOffset.
 	Offset    int64
 	HasOffset bool
 	// Owner uniquely identifies the ownership that made the commit.
@@ -134,6 +138,9 @@ type Metadata struct {
 	DrainEnds []int64
 	// BacklogIn is the topic to which fencectl repartition --to-input has copied the unprocessed records. It is set only in a lock.
 	BacklogIn string
+	// BacklogEnd is the input offset at which that copy has ended.
+	BacklogEnd    int64
+	HasBacklogEnd bool
 	// HasLinks is set if the owner is a flow with Links or Rekey, outside a job. It is set only in the commit of the primary input.
 	HasLinks bool
 	// Copy is set only by fencectl copy-state. No takeover inherits it.

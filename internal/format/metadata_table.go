@@ -51,7 +51,8 @@ func (s *storedMetadata) table(c *fieldCodec) {
 	// The commit and its topics.
 	c.offset("end", &s.End, Dropped)
 	c.offset("logend", &s.logEnd, Dropped)
-	c.optional("offset", &s.Offset, &s.HasOffset, Dropped) // only a job's source has it, and a time reset keeps the committed offset
+	c.optional("offset", &s.Offset, &s.HasOffset, Dropped) // a time reset keeps the committed offset
+	c.optional("start", &s.Start, &s.HasStart, Dropped)
 	c.text("own", &s.Owner, Dropped)
 	c.text("txn", &s.Transaction, Dropped)
 	c.text("in", &s.Input, Dropped)
@@ -123,6 +124,7 @@ func (s *storedMetadata) table(c *fieldCodec) {
 	c.optional("drain", &s.DrainEnd, &s.Draining, Dropped)
 	c.numbers("drainends", &s.DrainEnds, Dropped)
 	c.text("backlogin", &s.BacklogIn, Dropped)
+	c.optional("backlogend", &s.BacklogEnd, &s.HasBacklogEnd, Dropped)
 	c.flag("links", &s.HasLinks, Repartitioned)
 	c.custom("copy", &s.Copy, s.Copy.Topic != "", StateCopy.encode, parseStateCopy, Dropped)
 	c.flag("rebuilding", &s.Rebuilding, Dropped)

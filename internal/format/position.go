@@ -14,6 +14,14 @@ import (
 // PositionKey is the key of a position record: the empty key's collection "flow:position", in generation 0.
 const PositionKey = CleanupPrefix + "\x00\x0dflow:position\x00\x00\x00\x00\x00\x00\x00\x00"
 
+// Any other service ends a transaction that has only outputs with a checkpoint record, which carries the headers of a transaction's last
+// snapshot. It is a tombstone of PositionKey without a kind, so a reader that does not know it sees the deletion of a state that never existed.
+
+// IsCheckpoint reports whether a record is a checkpoint record.
+func IsCheckpoint(r *kgo.Record) bool {
+	return r.Value == nil && IsPosition(r.Key) && KindOf(r.Headers) == KindSnapshot && !IsRebuild(r.Headers)
+}
+
 // positionCommit is the header with the metadata of the primary input's commit.
 const positionCommit = "persistence.commit"
 
@@ -34,6 +42,7 @@ func PositionHeaders(commit Metadata, written time.Time) []kgo.RecordHeader {
 	commit.Member = ""
 	commit.Generation, commit.Since = 0, 0
 	commit.Input, commit.Snapshots = "", ""
+	commit.HasStart = false   // a backup has other offsets
 	commit.Needs = TimeNeed{} // no takeover inherits it
 
 	kind := KindCleanup

@@ -77,6 +77,11 @@ type TickClock struct {
 	Intervals int64
 }
 
+// After reports whether c has finished a tick that other has not.
+func (c TickClock) After(other TickClock) bool {
+	return c.Time > other.Time || (c.Time == other.Time && c.Unfinished < other.Unfinished)
+}
+
 // encode returns TIME,UNFINISHED,INTERVALS.
 func (c TickClock) encode() string { return encodeNumbers(c.Time, c.Unfinished, c.Intervals) }
 

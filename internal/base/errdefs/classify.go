@@ -28,9 +28,15 @@ func CodeOnly(err error) error {
 	return err
 }
 
+// seekAdvice ends kgo's error for a batch that it cannot decode.
+const seekAdvice = "; use SetOffsets to move past it"
+
+// IsUndecodable reports whether err is that error, whose type kgo does not export.
+func IsUndecodable(err error) bool { return strings.HasSuffix(err.Error(), seekAdvice) }
+
 // WithoutSeekAdvice removes kgo's advice from the error for a batch that it cannot decode. Following it would lose records.
 func WithoutSeekAdvice(err error) error {
-	text, hasAdvice := strings.CutSuffix(err.Error(), "; use SetOffsets to move past it")
+	text, hasAdvice := strings.CutSuffix(err.Error(), seekAdvice)
 	if !hasAdvice {
 		return err
 	}

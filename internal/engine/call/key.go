@@ -1,6 +1,7 @@
 package call
 
 import (
+	"context"
 	"fmt"
 	"math"
 	"reflect"
@@ -8,6 +9,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/arrival"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/timing"
@@ -16,6 +18,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/keystate/timer"
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/kafka/placement"
 	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
@@ -375,8 +378,37 @@ func (k *Key) WaitedBeforeTakeover() bool {
 	return k.call.Timer == timer.Waiting && k.input != nil && k.offset < k.input.Resume
 }
 
-// CheckPartition warns if the key of a source's record is in another partition too. Pass a record that no filter has dropped.
-func (k *Key) CheckPartition(record *kgo.Record) { k.scope.env.Keys.Changed(record.Key) }
+// NotePartition warns if the key of a source's record is in another partition too. Pass a record that no filter has dropped.
+func (k *Key) NotePartition(record *kgo.Record) { k.scope.env.Keys.Changed(record.Key) }
+
+// CheckPartition is like NotePartition, but first returns an error if the record would give its key a second state.
+func (k *Key) CheckPartition(ctx context.Context, record *kgo.Record) error {
+	if string(record.Key) == k.scope.key {
+		if err := k.checkAbsent(ctx); err != nil {
+			return err
+		}
+	}
+	k.NotePartition(record)
+	return nil
+}
+
+var waitOtherPartition = &stall.Wait{Reason: stall.Fetch, For: "the keys of another partition, because a key is misplaced", Allowed: 24 * time.Hour}
+
+// checkAbsent returns an error if the key has no state, but has one in another partition.
+func (k *Key) checkAbsent(ctx context.Context) error {
+	env := k.scope.env
+	if k.exists || env.Keys == nil {
+		return nil
+	}
+
+	key := []byte(k.scope.key)
+	other := env.Keys.Elsewhere(key)
+	if other == placement.Unknown {
+		return nil
+	}
+	defer env.Waits.Begin(waitOtherPartition)() // the read has its own timeouts
+	return env.Keys.CheckAbsent(ctx, key, false, other)
+}
 
 // MissingRows returns the missing rows of the key's partition. It requires Spec.RowReader.
 func (k *Key) MissingRows() *missingrows.Set { return k.scope.env.MissingRows }

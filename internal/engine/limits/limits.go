@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
 // MaxBytesInFlight limits the size of a partition's events that wait for a fold or for the next
@@ -39,14 +41,8 @@ const (
 // EventOverhead is the estimated memory of a polled event, excluding its key and value.
 const EventOverhead = 384
 
-// SizeOf returns the total length of a record's key, value and headers.
-func SizeOf(r *kgo.Record) int {
-	size := len(r.Key) + len(r.Value)
-	for _, h := range r.Headers {
-		size += len(h.Key) + len(h.Value)
-	}
-	return size
-}
+// SizeOf returns the memory of a record's key, value and headers.
+func SizeOf(r *kgo.Record) int { return wire.RecordMemory(r) }
 
 // Footprint estimates the memory that records use.
 func Footprint(records []*kgo.Record) (bytes int) {

@@ -167,6 +167,8 @@ type monitoring interface {
 	HandlerAllowance() time.Duration
 	// Failing returns the tracker that applies the dead-letter limit. A nil tracker counts nothing.
 	Failing() *failing.Tracker
+	// CheckSession fails if the member may have lost the partition without noticing.
+	CheckSession() error
 	// Keys returns the check for keys in two partitions, or nil without a module.
 	Keys() *placement.Keys
 	// Meter returns the meter of the processed events, or nil without a module.

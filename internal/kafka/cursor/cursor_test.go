@@ -20,6 +20,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/kafkafence/persistence/internal/kafka/wire"
+	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
@@ -131,7 +132,7 @@ func TestEachFetchReportsTheLogsBounds(t *testing.T) {
 	b := newFixture(t)
 	b.write(b.cl, "a", "b")
 	b.transaction(kgo.TryCommit, "c")
-	require.NoError(t, b.DeleteRecords("state", 0, 1))
+	require.NoError(t, fakekafka.DeleteRecords(b.Cluster, "state", 0, 1))
 	b.open("x")
 	batch, err := b.cursor().Fetch(b.Ctx, 1)
 	require.NoError(t, err)
@@ -199,7 +200,7 @@ func TestEmptyLogReportsItsBounds(t *testing.T) {
 	require.Zero(t, batch.Next)
 
 	b.write(b.cl, "a", "b", "c")
-	require.NoError(t, b.DeleteRecords("state", 0, -1))
+	require.NoError(t, fakekafka.DeleteRecords(b.Cluster, "state", 0, -1))
 	batch, err = c.Fetch(b.Ctx, 3)
 	require.NoError(t, err)
 	require.True(t, batch.Empty)
@@ -213,7 +214,7 @@ func TestEmptyLogReportsItsBounds(t *testing.T) {
 func TestAPositionOutsideOfTheLogIsOutOfRange(t *testing.T) {
 	b := newFixture(t)
 	b.write(b.cl, "a", "b", "c")
-	require.NoError(t, b.DeleteRecords("state", 0, 2))
+	require.NoError(t, fakekafka.DeleteRecords(b.Cluster, "state", 0, 2))
 	c := b.cursor()
 	for _, position := range []int64{0, 1, 4, 100} {
 		_, err := c.Fetch(b.Ctx, position)

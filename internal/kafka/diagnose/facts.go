@@ -44,6 +44,17 @@ func Collect(ctx context.Context, cl *kgo.Client, topic string, partition int32,
 	return c.Facts
 }
 
+// DescribeTransaction describes the transaction that is open in a partition from an offset on, as far as the brokers tell.
+func DescribeTransaction(ctx context.Context, cl *kgo.Client, topic string, partition int32, offset int64) string {
+	facts := Collect(ctx, cl, topic, partition, -1, wire.NoEpoch)
+	for _, t := range facts.Transactions {
+		if t.StartOffset == offset {
+			return t.describe(facts.Now)
+		}
+	}
+	return fmt.Sprintf("open since offset %d", offset)
+}
+
 // maxConcurrentDiagnoses limits how many partitions CollectTopic examines at a time. Concurrency lets
 // the timeouts of an unresponsive broker overlap.
 const maxConcurrentDiagnoses = 32

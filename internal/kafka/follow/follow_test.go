@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
@@ -51,7 +52,7 @@ func TestRunResumesFromAValidCheckpoint(t *testing.T) {
 	}
 	require.Equal(t, []string{"a"}, writeAndRun("a"))
 	require.Equal(t, []string{"b"}, writeAndRun("b"))
-	require.NoError(t, b.DeleteRecords("t", 0, 1))
+	require.NoError(t, fakekafka.DeleteRecords(b.Cluster, "t", 0, 1))
 	require.Equal(t, []string{"discard", "b", "c"}, writeAndRun("c"), "the sink cannot trim")
 }
 

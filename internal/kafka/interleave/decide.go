@@ -1,6 +1,7 @@
 package interleave
 
 import (
+	"math"
 	"time"
 
 	"github.com/kafkafence/persistence/internal/base/wait"
@@ -18,12 +19,17 @@ const (
 	Transaction
 )
 
+// NoLimit makes a Merger wait for an open transaction until it ends.
+const NoLimit time.Duration = math.MaxInt64
+
 // Unknown is the value of an offset that has not been looked up.
 const Unknown int64 = -1
 
 const (
 	// refreshInterval is how often the bounds of an awaited input are looked up again.
 	refreshInterval = time.Second
+	// firstRefresh is how soon they are looked up if it is not known whether a transaction blocks the input.
+	firstRefresh = 200 * time.Millisecond
 	// A failed lookup is retried with exponential backoff, from minBackoff up to refreshInterval.
 	minBackoff = 10 * time.Millisecond
 	// An input is scanned when it has made no progress for a delay in this range. The delay doubles with each scan that
@@ -37,6 +43,7 @@ type progress struct {
 	position   int64     // every record below this offset has been added
 	progressed time.Time // when position last advanced, or the wait began
 	target     target
+	openedAt   time.Time // the timestamp of the record at position, if that is known to have begun an open transaction
 
 	lookingUp bool          // a QueryEnd or QueryBounds is in flight
 	lookedUp  time.Time     // when the last lookup returned
@@ -91,6 +98,8 @@ func decide(c progress, newest int, now time.Time) decision {
 		d.lookup = earliest(d.lookup, t.deadline)
 		if c.position == t.stable {
 			d.reason = Transaction
+		} else {
+			d.lookup = earliest(d.lookup, c.lookedUp.Add(firstRefresh))
 		}
 	}
 	d.lookup = wait.Later(d.lookup, c.lookedUp.Add(c.backoff))
@@ -106,6 +115,7 @@ func (c *progress) advance(to int64, now time.Time) bool {
 		return false
 	}
 	c.position, c.progressed, c.target.expired, c.scanErr = to, now, false, nil
+	c.openedAt = time.Time{}
 	return true
 }
 
@@ -134,6 +144,11 @@ func (c *progress) apply(q Query, a Answer, limit time.Duration, now time.Time) 
 		c.progressed = now // the transaction has ended, and the wait for its records begins
 	}
 	t.end, t.stable = min(t.end, a.End), a.Stable // the end is lower after a truncation
+
+	// A timestamp in the future does not say when the transaction began.
+	if q.From == c.position && !a.OpenedAt.IsZero() && !a.OpenedAt.After(now) {
+		c.openedAt = a.OpenedAt
+	}
 
 	// The wait expires only if a lookup that began after the deadline finds the input still blocked at the same
 	// position.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"sync"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -38,8 +39,20 @@ func (l *Log) Run(ctx context.Context, q Query) (a Answer) {
 		if a.Err == nil {
 			a.End, a.Err = l.offset(ctx, wire.LogEnd, false)
 		}
+		if isBlocked := a.Err == nil && a.Stable == q.From && a.Stable < a.End; isBlocked && q.NeedsOpenedAt {
+			a.OpenedAt = l.timestampAt(ctx, q.From)
+		}
 	}
 	return a
+}
+
+// timestampAt returns the timestamp of a record that need not have committed. It returns zero after a failure, and the next query tries again.
+func (l *Log) timestampAt(ctx context.Context, offset int64) time.Time {
+	b, err := cursor.New(l.Client, l.Topic, l.Partition, scanBytes).Raw().Fetch(ctx, offset)
+	if err != nil || len(b.Records) == 0 {
+		return time.Time{}
+	}
+	return b.Records[0].Timestamp
 }
 
 // StableOffset asks the leader for the last stable offset.

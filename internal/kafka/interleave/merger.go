@@ -3,7 +3,11 @@
 // A consumer delivers records topic by topic, and never says that a topic has no more. So when one input has records
 // and another has none, the high watermark of the empty input is looked up after the records have arrived: everything
 // that was written before them is below it. The records are released when the empty input has been read up to there,
-// or has a record to compare them with. Only the wait for an open transaction has a time limit.
+// or has a record to compare them with.
+//
+// If an open transaction blocks the empty input, its first record serves for the comparison, although it has not committed. So a backlog that is
+// older than the transaction does not wait, and neither do the records that have piled up behind the previous one. Only the wait for an
+// open transaction can have a time limit.
 //
 // Merger is a state machine without I/O, goroutines or a clock. Its caller runs the queries that it returns, with Log.
 package interleave
@@ -21,7 +25,7 @@ type QueryKind int
 const (
 	// QueryEnd asks for Answer.End.
 	QueryEnd QueryKind = iota
-	// QueryBounds asks for Answer.End and Answer.Stable.
+	// QueryBounds asks for Answer.End and Answer.Stable, and may ask for Answer.OpenedAt.
 	QueryBounds
 	// QueryScan asks for Answer.Next. The consumer skips aborted and compacted records without reporting its position,
 	// so a range that holds nothing else would be awaited forever.
@@ -34,6 +38,8 @@ type Query struct {
 	Kind     QueryKind
 	From, To int64 // the range of offsets to scan
 
+	NeedsOpenedAt bool
+
 	arrivals int
 	issued   time.Time
 }
@@ -44,6 +50,8 @@ type Answer struct {
 	Next   int64 // no committed record lies between Query.From and this offset; valid even with Err
 	Epoch  int32 // the leader epoch to commit with Next; negative if the scan has passed no offset
 	Err    error
+
+	OpenedAt time.Time // the timestamp of the record at Query.From, if an open transaction begins there; otherwise zero
 }
 
 // Wait describes an input that holds up the others.
@@ -86,7 +94,7 @@ type Merger struct {
 	transactionWait time.Duration
 	maxRecords      int
 	inputs          []input
-	arrivals        int // number of calls of Add with records
+	arrivals        int // number of calls of Add with records that were not known to exist
 }
 
 type input struct {
@@ -94,7 +102,8 @@ type input struct {
 	mode    Mode
 	records []*kgo.Record
 	times   []int64   // one for each of records, or nil to use their timestamps
-	arrival int       // value of Merger.arrivals when records were added
+	arrival int       // value of Merger.arrivals when the records were first known to exist
+	end     int64     // the input's last stable offset at that arrival
 	since   time.Time // when this input began to hold up the others; zero if it does not
 }
 
@@ -139,14 +148,20 @@ func (m *Merger) Buffered() (n int) {
 }
 
 // Add gives an Empty input its next records, if any, and takes ownership of the slice. position is the offset up to
-// which the input has been read, including these records.
-func (m *Merger) Add(input int, records []*kgo.Record, position int64, now time.Time) {
+// which the input has been read, including these records. end is a last stable offset that the input has had, or 0.
+func (m *Merger) Add(input int, records []*kgo.Record, position, end int64, now time.Time) {
 	in := &m.inputs[input]
 	in.advance(position, now)
-	if len(records) > 0 {
-		m.arrivals++
-		in.records, in.times, in.arrival, in.since = records, nil, m.arrivals, time.Time{}
+	if len(records) == 0 {
+		return
 	}
+
+	// The rest of a backlog had committed before its first records arrived, so it waits for no later transaction than those.
+	if records[len(records)-1].Offset >= in.end {
+		m.arrivals++
+		in.arrival, in.end = m.arrivals, end
+	}
+	in.records, in.times, in.since = records, nil, time.Time{}
 }
 
 // SetTimes replaces the timestamps of the records that Add has just given an input, for the purpose of merging. It
@@ -185,6 +200,7 @@ func (m *Merger) Next(now time.Time) (s Step) {
 
 	// An input without buffered records may still deliver an earlier record, so it can hold up the others.
 	var expired []Wait
+	var until time.Time // the records from this time on must wait for a transaction
 	mayOvertake := false
 	for i := range m.inputs {
 		if m.hasRecordsToMerge(i) {
@@ -195,6 +211,11 @@ func (m *Merger) Next(now time.Time) (s Step) {
 			continue
 		}
 		in := &m.inputs[i]
+		if !in.openedAt.IsZero() && m.firstToMerge().records[0].Timestamp.Before(in.openedAt) {
+			until, in.since = earliest(until, in.openedAt), time.Time{}
+			continue
+		}
+
 		if in.since.IsZero() {
 			in.since, in.progressed = now, now
 		}
@@ -219,7 +240,17 @@ func (m *Merger) Next(now time.Time) (s Step) {
 		in := &m.inputs[w.Input]
 		in.target.reported, in.since = true, time.Time{}
 	}
-	return Step{Records: m.release(), Expired: expired, MayOvertake: mayOvertake}
+	return Step{Records: m.release(until), Expired: expired, MayOvertake: mayOvertake}
+}
+
+// firstToMerge returns the input with the earliest record, or nil if none has records to merge.
+func (m *Merger) firstToMerge() (first *input) {
+	for i := range m.inputs {
+		if in := &m.inputs[i]; m.hasRecordsToMerge(i) && (first == nil || in.firstTime() < first.firstTime()) {
+			first = in
+		}
+	}
+	return first
 }
 
 func (m *Merger) hasRecordsToMerge(input int) bool {
@@ -244,7 +275,10 @@ func (m *Merger) schedule(s *Step, input int, d decision, now time.Time) {
 			return
 		}
 		*inFlight = true
-		s.Queries = append(s.Queries, Query{Input: input, Kind: kind, From: in.position, To: min(in.target.end, in.target.stable), arrivals: m.arrivals, issued: now})
+		s.Queries = append(s.Queries, Query{
+			Input: input, Kind: kind, From: in.position, To: min(in.target.end, in.target.stable),
+			NeedsOpenedAt: in.openedAt.IsZero(), arrivals: m.arrivals, issued: now,
+		})
 	}
 	if d.reason == LogEnd {
 		start(QueryEnd, d.lookup, &in.lookingUp)
@@ -255,27 +289,19 @@ func (m *Merger) schedule(s *Step, input int, d decision, now time.Time) {
 }
 
 // release merges the buffered records until one input runs out, since its next record may precede the rest, or
-// until it has maxRecords.
-func (m *Merger) release() []*kgo.Record {
-	heads := make([]*input, 0, 8)
-	for i := range m.inputs {
-		if m.hasRecordsToMerge(i) {
-			heads = append(heads, &m.inputs[i])
-		}
-	}
-	if len(heads) == 1 && len(heads[0].records) <= m.maxRecords {
-		all := heads[0].records
-		heads[0].records = nil
+// until it has maxRecords. It also stops at a record whose timestamp has reached until, unless that is zero.
+func (m *Merger) release(until time.Time) []*kgo.Record {
+	if only := m.firstToMerge(); until.IsZero() && len(only.records) == m.Buffered() && len(only.records) <= m.maxRecords {
+		all := only.records
+		only.records = nil
 		return all
 	}
 
 	merged := make([]*kgo.Record, 0, min(m.Buffered(), m.maxRecords))
 	for len(merged) < m.maxRecords {
-		first := heads[0]
-		for _, in := range heads[1:] {
-			if in.firstTime() < first.firstTime() {
-				first = in
-			}
+		first := m.firstToMerge()
+		if !until.IsZero() && !first.records[0].Timestamp.Before(until) {
+			break
 		}
 
 		merged = append(merged, first.records[0])

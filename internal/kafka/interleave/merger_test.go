@@ -128,7 +128,7 @@ func (s *simulation) poll() {
 	now := epoch.Add(s.now)
 	for i, in := range s.inputs {
 		if s.merger.Empty(i) {
-			s.merger.Add(i, in.fetched, in.position, now)
+			s.merger.Add(i, in.fetched, in.position, 0, now)
 			in.fetched = nil
 		}
 	}
@@ -216,7 +216,7 @@ func TestModes(t *testing.T) {
 			for _, at := range times {
 				records = append(records, &kgo.Record{Offset: at})
 			}
-			m.Add(input, records, 6, epoch)
+			m.Add(input, records, 6, 0, epoch)
 			m.SetTimes(input, times)
 		}
 		var got [][]int64
@@ -241,8 +241,8 @@ func TestAStoppedInputIsNotAwaited(t *testing.T) {
 // waiting returns a Merger whose input 0 has a record, and whose input 1 is at offset 5 of a log with this end.
 func waiting(t *testing.T, end int64) *Merger {
 	m := New(2, limit)
-	m.Add(0, []*kgo.Record{{}}, 1, epoch)
-	m.Add(1, nil, 5, epoch)
+	m.Add(0, []*kgo.Record{{}}, 1, 0, epoch)
+	m.Add(1, nil, 5, 0, epoch)
 	queries := m.Next(epoch).Queries
 	require.Len(t, queries, 1)
 	m.Answer(queries[0], Answer{End: end}, epoch)

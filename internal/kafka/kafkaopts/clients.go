@@ -69,7 +69,7 @@ func (u *User) InputFetchWait(mergeWait time.Duration) time.Duration {
 		wait = min(wait, defaultFetchMaxWait)
 	}
 	if len(u.Topics) > 1 && mergeWait != 0 {
-		wait = min(wait, max(20*time.Millisecond, mergeWait/2))
+		wait = min(wait, 100*time.Millisecond, max(20*time.Millisecond, mergeWait/2))
 	}
 	return wait
 }
@@ -87,6 +87,7 @@ func (u *User) nonConsumerOptions() []kgo.Opt {
 		// Run checks the brokers' versions itself. Transaction requests, and fetches that the leader must
 		// not redirect to a follower, use older versions on purpose.
 		kgo.MinVersions(nil),
+		kgo.MaxVersions(wire.LimitVersions(u.MaxVersions)),
 		// All partitions share one compressor.
 		kgo.WithCompressor(u.Compressor),
 		kgo.ProducerBatchCompression(u.Codecs...),

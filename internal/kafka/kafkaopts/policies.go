@@ -98,7 +98,7 @@ var Policies = []Policy{
 	{Name: "TransactionalID", Treatment: Rejected, Why: "each partition has its own transactional ID; set TransactionalIDPrefix instead"},
 	{Name: "TransactionTimeout", Treatment: Rejected, Why: "set persistence.TransactionTimeout instead", allowed: unsetTxnTimeout},
 
-	{Name: "FetchMaxWait", Why: "defaults to 500 ms; capped at that without FetchMinBytes, and at half of MergeWait with several inputs"},
+	{Name: "FetchMaxWait", Why: "defaults to 500 ms; capped at that without FetchMinBytes, and at 100 ms or half of MergeWait with several inputs"},
 	{Name: "FetchMaxBytes", Why: "applies only to the input; recovery uses RecoveryMaxBytes"},
 	{Name: "FetchMinBytes", Why: whyConsumerOnly},
 	{Name: "FetchMaxPartitionBytes", Why: whyConsumerOnly},

@@ -5,6 +5,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
@@ -75,7 +76,7 @@ func FilterControlRecords(records []*kgo.Record, next *int64) (events Batch, fou
 		from := expected
 		expected = r.Offset + 1
 
-		if r.Attrs.IsControl() {
+		if r.Attrs.IsControl() || format.IsCheckpoint(r) { // the input may be the snapshot topic of another service
 			found = found.add(gap{from, After(r)})
 			continue
 		}
@@ -87,7 +88,7 @@ func FilterControlRecords(records []*kgo.Record, next *int64) (events Batch, fou
 			records[kept] = r
 		}
 		kept++
-		bytes += len(r.Key) + len(r.Value) + wire.HeaderSize(r.Headers)
+		bytes += wire.RecordMemory(r)
 	}
 
 	clear(records[kept:])

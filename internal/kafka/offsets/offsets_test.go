@@ -3,6 +3,7 @@ package offsets
 import (
 	"sync"
 	"testing"
+	"unsafe"
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -81,4 +82,12 @@ func TestTrackerIsSafeForConcurrentUse(t *testing.T) {
 	}
 	wg.Wait()
 	require.EqualValues(t, 499*8+7, o.Committable().Offset)
+}
+
+func TestABatchCountsTheMemoryOfItsHeaders(t *testing.T) {
+	record := &kgo.Record{Headers: make([]kgo.RecordHeader, 500)}
+
+	batch, _ := FilterControlRecords([]*kgo.Record{record}, new(int64))
+
+	require.Equal(t, RecordOverhead+500*int(unsafe.Sizeof(record.Headers[0])), batch.Bytes)
 }

@@ -5,4 +5,5 @@ type Locator struct {
 	*Monitor
 	*Verifier
 	Splits *Splits
+	Guard  *Guard // nil if no record is to be refused
 }

@@ -1,5 +1,6 @@
 // Package placement checks that keys are in the partitions that an assumed partitioner gives them, and
-// identifies the partitioner that fits when they are not. It also finds keys that are in two partitions.
+// identifies the partitioner that fits when they are not. It also finds keys that are in two partitions, and refuses
+// a record that would start a second state for its key.
 package placement
 
 import (
@@ -28,7 +29,7 @@ type Partitioner struct {
 }
 
 // Known are the partitioners that a Sample can identify.
-var Known = []*Partitioner{
+var Known = [...]*Partitioner{
 	{"murmur2", "murmur2", "Murmur2", "Java, franz-go", Murmur2},
 	{"CRC32", "crc32", "CRC32", "librdkafka", CRC32},
 	{"FNV-1a", "fnv1a", "FNV1a", "Sarama", FNV1a},

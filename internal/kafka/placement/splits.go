@@ -4,9 +4,9 @@ import (
 	"fmt"
 	"hash/maphash"
 	"log/slog"
-	"math"
-	"math/bits"
 	"sync/atomic"
+
+	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/format"
 )
@@ -15,7 +15,7 @@ import (
 // one partition, and another partition has such a record too, or has recovered a state with the key. So a state such as "total",
 // which every partition has but no record has as its key, is never reported.
 //
-// A member with one partition cannot see a key twice. It can see that two partitioners place its keys, and reports that instead.
+// These are the splits that guard.go could not refuse, for example because both partitions have started the state at the same time.
 
 // SplitSample is the number of keys in a sample.
 const SplitSample = 256
@@ -27,39 +27,45 @@ const (
 		"make all producers use one partitioner, copy the input in order to a new topic with that partitioner, and process that topic " +
 		"with a new group and snapshot topic, which repeats the outputs; if you send a key to several partitions on purpose, " +
 		"set persistence.InputPartitioner(persistence.AnyPartition)"
-	mixedWarning = "two different partitioners have placed the keys of this member's states and records; a key that both have placed " +
-		"has a state in two partitions; run fencectl doctor to look for such keys, and make all producers use one partitioner"
 )
 
 // Splits samples the keys of a member's partitions. It is safe for concurrent use, once the exported fields are set.
 type Splits struct {
 	Assumed    Func       // user code; a key for which it returns Unknown may be in several partitions
 	Partitions func() int // the input's count
-	Assigned   func() int // how many of them the member has
 	// Describe is set for a job, whose keys must never be in several partitions. It returns the warning, and the key to show.
 	Describe func(key []byte) (warning string, shown []byte)
 
 	changed, recovered sightings
-	unexplained        explanations
-	split, mixed       atomic.Pointer[string] // the first finding of each kind
+	split              atomic.Pointer[string] // the first finding
+	hasOwnStates       atomic.Bool
 }
 
-// Finding returns the most serious finding, or "".
+// Finding describes the first key that was seen in two partitions, or returns "".
 func (s *Splits) Finding() string {
 	if split := s.split.Load(); split != nil {
 		return *split
 	}
-	if mixed := s.mixed.Load(); mixed != nil {
-		return *mixed
-	}
 	return ""
+}
+
+// HasOwnStates reports whether a record has changed or missed the state of its own key, or a recovery has found such a state.
+func (s *Splits) HasOwnStates() bool { return s.hasOwnStates.Load() }
+
+func (s *Splits) noteOwnState() {
+	if !s.hasOwnStates.Load() { // a store for each record would make the partitions contend
+		s.hasOwnStates.Store(true)
+	}
 }
 
 // Keys passes the keys of one partition to the member's Splits. A nil Keys ignores them.
 type Keys struct {
 	Splits    *Splits
-	Partition int32 // the owner's number, because a waiting event keeps its old one when fencectl repartition moves it
+	Guard     *Guard // nil if no record is to be refused
+	Partition int32  // the owner's number, because a waiting event keeps its old one when fencectl repartition moves it
 	Log       *slog.Logger
+
+	fits fits
 }
 
 var keySeed = maphash.MakeSeed()
@@ -81,17 +87,13 @@ func (k *Keys) ChangedString(key string) {
 // noteChange runs for every record, so it copies the key only if there is news.
 func noteChange[K string | []byte](k *Keys, key K, hash uint64) {
 	s := k.Splits
+	s.noteOwnState()
 	isUnsampled := s.changed.excludes(hash) && (s.recovered.excludes(hash) || s.recovered.find(hash) == nil)
 	if isUnsampled || s.split.Load() != nil {
 		return
 	}
 
-	seen, isNew := s.changed.add(hash, k.Partition)
-	state := s.recovered.find(hash)
-	if isNew && state == nil {
-		k.countPartitioners(append([]byte(nil), key...))
-	}
-	for _, earlier := range [...]*sighting{seen, state} {
+	for _, earlier := range [...]*sighting{s.changed.add(hash, k.Partition), s.recovered.find(hash)} {
 		if earlier.isOutside(k.Partition) {
 			k.report(append([]byte(nil), key...), earlier)
 		}
@@ -109,12 +111,12 @@ func (k *Keys) Recovered(states *StateSample) {
 			continue
 		}
 
-		_, isNew := k.Splits.recovered.add(state.hash, k.Partition)
-		changed := k.Splits.changed.find(state.hash)
-		if isNew && changed == nil {
-			k.countPartitioners(state.key)
+		if state.hasRecord {
+			k.Splits.noteOwnState()
 		}
-		if changed.isOutside(k.Partition) {
+		k.fits.add(k.Splits.Assumed, format.OwnerOf(state.key), int(k.Partition), k.Splits.Partitions())
+		k.Splits.recovered.add(state.hash, k.Partition)
+		if changed := k.Splits.changed.find(state.hash); changed.isOutside(k.Partition) {
 			k.report(state.key, changed)
 		}
 	}
@@ -141,21 +143,6 @@ func (k *Keys) report(key []byte, seen *sighting) {
 	}
 }
 
-// countPartitioners takes a key that is new in the samples. It warns once if two partitioners have placed the keys, unless the
-// member has all partitions, and so sees the split keys themselves.
-func (k *Keys) countPartitioners(key []byte) {
-	s, n := k.Splits, k.Splits.Partitions()
-	if expectedPartition(s.Assumed, key, n) == Unknown {
-		return
-	}
-
-	s.unexplained.add(key, int(k.Partition), n)
-	isMixed := s.unexplained.needTwoPartitioners(n) && s.Assigned() < n
-	if isMixed && s.mixed.CompareAndSwap(nil, new(mixedWarning)) {
-		k.Log.Warn(mixedWarning)
-	}
-}
-
 // sightings has a slot for each remainder of a hash, which keeps the key with the lowest hash. So all partitions sample the same keys,
 // however far apart they are read, and slots are rarely written.
 type sightings struct {
@@ -179,17 +166,17 @@ func (s *sighting) isOutside(partition int32) bool {
 	return s != nil && (s.first != partition || s.second != partition)
 }
 
-// add returns the key's sighting, or nil if the key is not sampled. isNew says that the key has just entered the sample.
-func (s *sightings) add(hash uint64, partition int32) (_ *sighting, isNew bool) {
+// add returns the key's sighting, or nil if the key is not sampled.
+func (s *sightings) add(hash uint64, partition int32) *sighting {
 	slot := &s.slots[hash%SplitSample]
 	for { // until no other partition has written the slot first
 		seen, first := slot.Load(), partition
 		switch {
 		case seen == nil || hash < seen.hash: // the key takes the slot
 		case hash > seen.hash:
-			return nil, false
+			return nil
 		case seen.first == partition || seen.first != seen.second:
-			return seen, false
+			return seen
 		default:
 			first = seen.first
 		}
@@ -197,7 +184,7 @@ func (s *sightings) add(hash uint64, partition int32) (_ *sighting, isNew bool) 
 		next := &sighting{hash, first, partition}
 		if slot.CompareAndSwap(seen, next) {
 			s.bounds[hash%SplitSample].Store(^hash)
-			return next, first == partition
+			return next
 		}
 	}
 }
@@ -211,52 +198,22 @@ func (s *sightings) find(hash uint64) *sighting {
 
 // StateSample samples the keys of one recovery, as sightings does. The zero value is empty.
 type StateSample [SplitSample]struct {
-	hash uint64
-	key  []byte // empty in a free slot
+	hash      uint64
+	key       []byte // empty in a free slot
+	hasRecord bool   // a record has written the state, and not only a tick
 }
 
-// Add takes the next snapshot. hasState is false for a tombstone, which removes its key.
-func (s *StateSample) Add(key []byte, hasState bool) {
+// Add takes the next snapshot. It removes the key unless that has a state of its own.
+func (s *StateSample) Add(key, value []byte, source int64, headers []kgo.RecordHeader) {
+	hasState := isOwnState(value, headers)
 	hash := maphash.Bytes(keySeed, key)
 	slot := &s[hash%SplitSample]
 	takesSlot := len(slot.key) == 0 || hash < slot.hash
 	switch {
 	case !hasState && hash == slot.hash:
 		slot.key = slot.key[:0]
-	case hasState && takesSlot && !format.HasKeyPrefix(key):
+	case hasState && takesSlot && (!format.HasKeyPrefix(key) || format.IsNamedKey(key)):
 		slot.hash, slot.key = hash, append(slot.key[:0], key...)
+		slot.hasRecord = source >= 0 || format.LastHeader(headers, format.FlowSources) != nil
 	}
-}
-
-// explanations counts, for each set of the three Known partitioners, the keys that none of them puts where they were found. The
-// index is the set's bit mask.
-type explanations [1 << 3]atomic.Int64
-
-func (e *explanations) add(key []byte, partition, n int) {
-	fitting := 0
-	for i, p := range Known {
-		if p.Place(key, n) == partition {
-			fitting |= 1 << i
-		}
-	}
-	for set := range e {
-		if set&fitting == 0 {
-			e[set].Add(1)
-		}
-	}
-}
-
-// needTwoPartitioners reports whether a pair of partitioners explains significantly more keys than any single one.
-//
-// A state key such as total/ann is in the partition of the record key ann, so a partitioner matches it only by chance. A second
-// partitioner can match up to half of such keys. To discount those, three matches are subtracted for each key that both partitioners
-// miss. For example, if the second matches 100 more keys and both miss 10, then 70 keys count. If both miss 40, none do.
-func (e *explanations) needTwoPartitioners(n int) bool {
-	const weight = 4
-	fewest := [...]int64{1: math.MaxInt32, 2: math.MaxInt32, 3: 0} // by the size of the set
-	for set := range e {
-		size := bits.OnesCount(uint(set))
-		fewest[size] = min(fewest[size], e[set].Load())
-	}
-	return isBeyondChance(int(fewest[1]-weight*fewest[2]), n)
 }

@@ -2,7 +2,6 @@ package placement
 
 import (
 	"fmt"
-	"hash/maphash"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -12,7 +11,7 @@ import (
 
 // newKeys returns the Keys of a member that has the first of n partitions.
 func newKeys(assigned, n int, log *faketest.Log) (all []*Keys) {
-	s := &Splits{Assumed: Murmur2, Partitions: func() int { return n }, Assigned: func() int { return assigned }}
+	s := &Splits{Assumed: Murmur2, Partitions: func() int { return n }}
 	for id := range int32(assigned) {
 		all = append(all, &Keys{Splits: s, Partition: id, Log: log.Logger()})
 	}
@@ -22,7 +21,7 @@ func newKeys(assigned, n int, log *faketest.Log) (all []*Keys) {
 func (k *Keys) recoverKeys(keys ...string) {
 	var states StateSample
 	for _, key := range keys {
-		states.Add([]byte(key), true)
+		states.Add([]byte(key), []byte("state"), 0, nil)
 	}
 	k.Recovered(&states)
 }
@@ -55,41 +54,41 @@ func TestAJobsKeyIsSplitWhateverThePartitioner(t *testing.T) {
 	require.Equal(t, `key "a", partitions [0 1]: split`, s.Finding())
 }
 
-func TestTwoPartitionersShowInOnePartition(t *testing.T) {
-	custom := func(key []byte, n int) int { return int(maphash.Bytes(keySeed, append(key, '!')) % uint64(n)) }
-	beforeGrowth := func(key []byte, n int) int { return Murmur2(key, n-1) }
-	for name, c := range map[string]struct {
-		states, records Func
-		hasAll, isMixed bool
-	}{
-		"changed":                 {states: FNV1a, records: Murmur2, isMixed: true},
-		"a member with all":       {states: FNV1a, records: Murmur2, hasAll: true},
-		"another partitioner":     {states: CRC32, records: CRC32},
-		"a custom partitioner":    {states: custom, records: custom},
-		"derived keys":            {states: custom, records: Murmur2},
-		"before added partitions": {states: beforeGrowth, records: Murmur2},
+func TestTheStoredStatesEstablishAPartitioner(t *testing.T) {
+	custom := func(key []byte, n int) int { return Murmur2(append(key, '!'), n) }
+	mostlyMurmur2 := func(key []byte, n int) int {
+		if key[len(key)-1] < '3' {
+			return CRC32(key, n)
+		}
+		return Murmur2(key, n)
+	}
+
+	for name, c := range map[string]struct{ states, want Func }{
+		"the assumed one":      {Murmur2, Murmur2},
+		"another known one":    {FNV1a, FNV1a},
+		"two producers":        {mostlyMurmur2, Murmur2},
+		"a custom partitioner": {custom, nil},
 	} {
 		for _, n := range []int{3, 12} {
-			var log faketest.Log
-			k := newKeys(map[bool]int{false: 1, true: n}[c.hasAll], n, &log)[0]
-			keysOf := func(place Func) (keys []string) {
-				for i := range 200 * n {
-					if key := fmt.Sprint("key", i); place([]byte(key), n) == 0 {
-						keys = append(keys, key)
-					}
+			k := newKeys(1, n, new(faketest.Log))[0]
+			k.Guard = new(Guard)
+			var stored []string
+			for i := range 1000 * n {
+				if key := fmt.Sprint("key", i); c.states([]byte(key), n) == 0 {
+					stored = append(stored, key)
 				}
-				return keys
 			}
+			k.recoverKeys(stored...)
 
-			k.recoverKeys(append(keysOf(c.states), "total")...)
-			for _, key := range keysOf(c.records) {
-				k.Changed([]byte(key))
+			for i := range 100 {
+				key, want := fmt.Append(nil, "new", i), Unknown
+				if c.want != nil && c.want(key, n) != 0 {
+					want = c.want(key, n)
+				}
+				require.EqualValues(t, want, k.Elsewhere(key), "%s, %d partitions", name, n)
 			}
-			require.Equal(t, c.isMixed, k.Splits.Finding() == mixedWarning, "%s, %d partitions", name, n)
-			require.Equal(t, c.isMixed, len(log.Lines("level=WARN")) == 1, name)
 		}
 	}
-	require.Len(t, explanations{}, 1<<len(Known))
 }
 
 func TestAKnownKeyAllocatesNothing(t *testing.T) {

@@ -4,8 +4,6 @@ import (
 	"context"
 	"sync"
 	"time"
-
-	"github.com/kafkafence/persistence/internal/base/wait"
 )
 
 // batcher combines concurrent queries of type Q into one request, and returns an answer of type A to
@@ -19,28 +17,11 @@ type batcher[Q comparable, A any] struct {
 	mu      sync.Mutex
 	waiting map[Q][]chan result[A] // the queries for the next request, each with its callers
 	running bool                   // a goroutine is in run, or a caller of get will start one
-
-	endGathering chan struct{} // closing it ends the latest wait for gatherDelay; may be nil, and is guarded by mu
 }
 
 // maxBatchWait limits how long queries wait for the previous request, which may be held up by a
 // broker that they do not need.
 const maxBatchWait = 50 * time.Millisecond
-
-// gatherDelay is how long a lookup under WithGathering waits for others. An idle Go runtime rounds the delay up to a millisecond.
-const gatherDelay = 100 * time.Microsecond
-
-type gatheringKey struct{}
-
-// WithGathering returns a context for lookups that many goroutines begin at the same moment, as after a rebalance. If no request
-// is in flight, the first lookup waits for gatherDelay, so that the other lookups share its request. Without this wait, the other
-// lookups would need an extra round trip. A lookup with another context ends the wait.
-//
-// Do not use the context for a call of the application, which may hold a mutex. Under testing/synctest, the clock stops while a
-// goroutine waits for a mutex.
-func WithGathering(ctx context.Context) context.Context {
-	return context.WithValue(ctx, gatheringKey{}, true)
-}
 
 type result[A any] struct {
 	answer A
@@ -59,14 +40,8 @@ func (b *batcher[Q, A]) get(ctx context.Context, q Q) (a A, err error) {
 	}
 
 	reply := make(chan result[A], 1)
-	mayGather := ctx.Value(gatheringKey{}) != nil
-
-	isFirst, endGathering := b.enqueue(q, reply, mayGather)
-	if isFirst {
-		if mayGather {
-			wait.SleepUnlessRevoked(ctx, endGathering, gatherDelay)
-		}
-		go b.run() // even if ctx has ended, because other queries may be waiting
+	if isFirst := b.enqueue(q, reply); isFirst {
+		go b.run()
 	}
 
 	select {
@@ -77,24 +52,15 @@ func (b *batcher[Q, A]) get(ctx context.Context, q Q) (a A, err error) {
 	}
 }
 
-// enqueue adds a query to the next request. If isFirst is true, the caller must start run, and may gather until
-// endGathering is closed.
-func (b *batcher[Q, A]) enqueue(q Q, reply chan result[A], mayGather bool) (isFirst bool, endGathering <-chan struct{}) {
+// enqueue adds a query to the next request. If isFirst is true, the caller must start run.
+func (b *batcher[Q, A]) enqueue(q Q, reply chan result[A]) (isFirst bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 
 	b.waiting[q] = append(b.waiting[q], reply)
 	isFirst = !b.running
 	b.running = true
-
-	switch {
-	case mayGather && isFirst:
-		b.endGathering = make(chan struct{})
-	case !mayGather && b.endGathering != nil:
-		close(b.endGathering)
-		b.endGathering = nil
-	}
-	return isFirst, b.endGathering
+	return isFirst
 }
 
 // run sends batches until no query is waiting.

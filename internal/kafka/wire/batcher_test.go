@@ -65,53 +65,6 @@ func TestLookupsDuringARequestShareTheNext(t *testing.T) {
 	})
 }
 
-func TestGatheringLookupsShareTheFirstRequest(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		a := newRecordingBatcher()
-		defer close(a.answer)
-		for n := range 3 {
-			go func() { _, _ = a.get(WithGathering(t.Context()), n) }()
-			synctest.Wait()
-		}
-		require.Equal(t, 3, <-a.requests)
-	})
-}
-
-func TestOtherLookupsDoNotWait(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		a := newRecordingBatcher()
-		close(a.answer)
-		began := time.Now()
-		_, err := a.get(t.Context(), 1)
-		require.NoError(t, err)
-		require.Zero(t, time.Since(began), "on an idle batcher")
-
-		synctest.Wait()
-		go func() { _, _ = a.get(WithGathering(t.Context()), 2) }()
-		synctest.Wait()
-		_, err = a.get(t.Context(), 3)
-		require.NoError(t, err)
-		require.Zero(t, time.Since(began), "while another lookup is gathering")
-	})
-}
-
-func TestLookupIsSentWhenTheGatheringCallerLeaves(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		a := newRecordingBatcher()
-		close(a.answer)
-		began := time.Now()
-		first, leave := context.WithTimeout(WithGathering(t.Context()), gatherDelay/2)
-		defer leave()
-		go func() { _, _ = a.get(first, 1) }()
-		synctest.Wait()
-
-		square, err := a.get(WithGathering(t.Context()), 3)
-		require.NoError(t, err)
-		require.Equal(t, 9, square)
-		require.Equal(t, gatherDelay/2, time.Since(began))
-	})
-}
-
 func TestSlowRequestDelaysOthersByAtMostMaxBatchWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a := newRecordingBatcher()

@@ -127,22 +127,25 @@ func NewLister(cl *kgo.Client) Lister {
 // BrokerLister returns a Lister that asks the given broker instead of the leader that kgo has cached, so that its
 // errors concern that broker.
 func BrokerLister(cl *kgo.Client, broker int32) Lister {
+	return func(ctx context.Context, topic string, partition int32, timestamp int64, committed bool) (int64, int32, error) {
+		at := topicPartition{topic, partition}
+		results := map[topicPartition]result[listedOffset]{at: {}}
+		listOffsets(ctx, sendTo(cl, broker), timestamp, committed, results)
+		listed := results[at]
+		return listed.answer.offset, listed.answer.epoch, listed.err
+	}
+}
+
+// sendTo returns a sendFunc for one broker.
+func sendTo(cl *kgo.Client, broker int32) sendFunc {
 	to := cl.Broker(int(broker))
-	send := func(ctx context.Context, r kmsg.Request) []kgo.ResponseShard {
+	return func(ctx context.Context, r kmsg.Request) []kgo.ResponseShard {
 		resp, err := to.Request(ctx, r)
 		if kgo.IsRetryableBrokerErr(err) && ctx.Err() == nil {
 			// The connection may have been stale. RetriableRequest would also repeat a refused dial until ctx ends.
 			resp, err = to.Request(ctx, r)
 		}
 		return []kgo.ResponseShard{{Req: r, Resp: resp, Err: err}}
-	}
-
-	return func(ctx context.Context, topic string, partition int32, timestamp int64, committed bool) (int64, int32, error) {
-		at := topicPartition{topic, partition}
-		results := map[topicPartition]result[listedOffset]{at: {}}
-		listOffsets(ctx, send, timestamp, committed, results)
-		listed := results[at]
-		return listed.answer.offset, listed.answer.epoch, listed.err
 	}
 }
 

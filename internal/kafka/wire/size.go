@@ -15,6 +15,18 @@ func HeaderSize(hs []kgo.RecordHeader) int {
 	return n
 }
 
+// headerMemory is the size of a kgo.RecordHeader without its bytes.
+const headerMemory = 40
+
+// RecordMemory returns the memory of a record's key, value and headers.
+func RecordMemory(r *kgo.Record) int {
+	n := len(r.Key) + len(r.Value)
+	for i := range r.Headers {
+		n += headerMemory + len(r.Headers[i].Key) + len(r.Headers[i].Value)
+	}
+	return n
+}
+
 // CloneHeaders returns a copy of headers that shares no bytes with them.
 func CloneHeaders(headers []kgo.RecordHeader) []kgo.RecordHeader {
 	headers = slices.Clone(headers)

@@ -1,6 +1,7 @@
 package wire
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"strings"
@@ -66,17 +67,28 @@ func UsableTxnVersion(user *kversion.Versions, transactionVersion int16) int16 {
 // maxAddPartitionsVersion is the last version of AddPartitionsToTxn for clients. The later ones are for brokers.
 const maxAddPartitionsVersion = 3
 
-// PinVersions returns the maximum request versions for a transactional client, within the user's
-// own. Below transaction.version 2 it excludes the versions that skip registering offsets and
+// LimitVersions returns the maximum request versions for a client that sends this library's own requests, within the user's, which may be nil.
+// A newer version can change what a field means, so an upgrade of kgo must not raise them.
+func LimitVersions(user *kversion.Versions) *kversion.Versions {
+	tested := kversion.V4_4_0()
+	limited := new(kversion.Versions)
+	cmp.Or(user, kversion.Stable()).EachMaxKeyVersion(func(k, v int16) {
+		if highest, isTested := tested.LookupMaxKeyVersion(k); isTested {
+			v = min(v, highest)
+		}
+		limited.SetMaxKeyVersion(k, v)
+	})
+	return limited
+}
+
+// PinVersions returns the maximum request versions for a transactional client, within those of
+// LimitVersions. Below transaction.version 2 it excludes the versions that skip registering offsets and
 // partitions, so the client keeps its protocol even if the cluster is upgraded while it runs.
 func PinVersions(user *kversion.Versions, transactionVersion int16) *kversion.Versions {
 	transactionVersion = UsableTxnVersion(user, transactionVersion)
-	if user == nil {
-		user = kversion.Stable()
-	}
 
 	pinned := new(kversion.Versions)
-	user.EachMaxKeyVersion(func(k, v int16) {
+	LimitVersions(user).EachMaxKeyVersion(func(k, v int16) {
 		if minVersion, ok := txnV2Versions[kmsg.Key(k)]; ok && transactionVersion < 2 {
 			v = min(v, minVersion-1)
 		}

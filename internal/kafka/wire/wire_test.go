@@ -16,6 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kversion"
 	"go.uber.org/goleak"
 
+	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
@@ -415,7 +416,7 @@ func TestListOffset(t *testing.T) {
 	require.NoError(t, b.cl.ProduceSync(b.Ctx, at(1000)).FirstErr())
 	require.NoError(t, b.cl.ProduceSync(b.Ctx, at(2000)).FirstErr())
 	require.NoError(t, b.cl.ProduceSync(b.Ctx, at(3000)).FirstErr())
-	require.NoError(t, b.DeleteRecords("state", 0, 1))
+	require.NoError(t, fakekafka.DeleteRecords(b.Cluster, "state", 0, 1))
 	tx := b.begin(2, "p")
 	require.NoError(t, tx.cl.ProduceSync(b.Ctx, at(4000)).FirstErr())
 

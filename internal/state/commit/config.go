@@ -139,6 +139,7 @@ type Config struct {
 	SnapshotTopic          string
 	LogStart               int64 // start offset at the takeover
 	LogEnd                 int64 // end offset at the takeover, or format.Unknown without snapshots
+	NeededFrom             int64 // format.Metadata.Start, or format.Unknown without state
 	InputsFrom             int64 // see format.Metadata
 	MarkersTakeNoOffset    bool  // the takeover has found that transaction markers take no offset
 	MarkersMayTakeNoOffset bool  // markers may take no offset: the log is empty, or the last commit suggests it

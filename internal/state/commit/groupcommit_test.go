@@ -1490,7 +1490,7 @@ func TestRecordedLogEndCoversTheSnapshotsAndTheMarker(t *testing.T) {
 		require.NoError(t, r.write("a", "b", "c"))
 		require.NoError(t, r.write("d"))
 		require.NoError(t, r.Apply(context.Background(), testBatch{Outputs: []*kgo.Record{{Topic: "out", Key: []byte("o")}}}))
-		require.Equal(t, []int64{104, 106, 106}, ends(), "outputs do not move the snapshot log's end")
+		require.Equal(t, []int64{104, 106, 108}, ends(), "outputs come with a checkpoint record")
 
 		// An aborted transaction moves the log end too. The retry learns that from its records' offsets, and amends its commit.
 		r.onProduce = func(_ context.Context, n int, _ []*kgo.Record) []error {
@@ -1501,8 +1501,8 @@ func TestRecordedLogEndCoversTheSnapshotsAndTheMarker(t *testing.T) {
 		}
 		require.NoError(t, r.write("e"))
 		require.NoError(t, r.write("f"))
-		require.Equal(t, []int64{109, 112}, ends()[3:])
-		require.EqualValues(t, 112, r.fakeBroker.mu.end)
+		require.Equal(t, []int64{111, 114}, ends()[3:])
+		require.EqualValues(t, 114, r.fakeBroker.mu.end)
 
 		names := make(map[string]bool)
 		for _, c := range r.commits() {
@@ -1604,7 +1604,7 @@ func TestMarkersThatTakeNoOffsetAreNotReportedAsLoss(t *testing.T) {
 // Kafka can report a transaction as complete without writing its marker. The next marker then ends both
 // transactions, so aborting the second would hide acknowledged snapshots.
 func TestAMissingMarkerIsNotReportedAsLoss(t *testing.T) {
-	for _, outputsBetween := range []bool{false, true} {
+	for _, offsetsBetween := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
 			r := newFixture(t)
 			r.onTxnStatus = func(_ context.Context, last *kgo.Record) (cursor.TxnStatus, error) {
@@ -1619,8 +1619,8 @@ func TestAMissingMarkerIsNotReportedAsLoss(t *testing.T) {
 			require.NoError(t, r.write("a"))
 			require.NoError(t, r.write("b"))
 			shorten(1)
-			if outputsBetween {
-				require.NoError(t, r.Apply(context.Background(), testBatch{Outputs: []*kgo.Record{{Topic: "out", Key: []byte("o")}}}))
+			if offsetsBetween {
+				require.NoError(t, r.Apply(context.Background(), testBatch{Through: input(5)}))
 			}
 			require.NoError(t, r.write("c"))
 			synctest.Wait()

@@ -217,8 +217,8 @@ func (l *snapshotLog) truncationError(txn *txnLogEnd, lastOffset int64) error {
 		l.cfg.Hooks.ErrTruncated, lastOffset, txn.expected-1)
 }
 
-// ErrPurged ends an ownership whose snapshots were all deleted from the log. It matches errdefs.ErrLost.
-var ErrPurged = fmt.Errorf("%w: all its snapshots were deleted from the log", errdefs.ErrLost)
+// ErrPurged ends an ownership whose snapshots were deleted from the log. It matches errdefs.ErrLost.
+var ErrPurged = fmt.Errorf("%w: its snapshots were deleted from the log", errdefs.ErrLost)
 
 // checkStart returns ErrPurged if the log starts after everything that was committed, including the last marker.
 // The open transaction must then not commit: it would record a log end above the start, and no takeover could detect

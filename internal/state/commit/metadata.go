@@ -78,6 +78,9 @@ func (b *metadataBuilder) build(a *attemptResult, member wire.Member, isFinalCom
 		RecoversKeys: b.cfg.RecoversKeys != nil && b.cfg.RecoversKeys(),
 	}
 	metadata.InitialPartitions = b.cfg.InitialPartitions
+	if b.cfg.NeededFrom != format.Unknown {
+		metadata.Start, metadata.HasStart = b.cfg.NeededFrom, true
+	}
 	if b.cfg.Keys != nil {
 		metadata.Keys = b.cfg.Keys()
 	}
@@ -128,6 +131,9 @@ func (b *metadataBuilder) offsetCommits(a *attemptResult, metadata format.Metada
 		streamTime := b.cfg.Offsets[input].StreamTime.At(positions[input].Offset)
 		secondary := metadata.ForSecondary(b.cfg.Topic, format.TopicID(topic.ID), streamTime)
 		a.flowFields.CopyInputTo(&secondary, input, positions[input].Offset)
+		if b.cfg.RepeatsOffset {
+			secondary.Offset, secondary.HasOffset = positions[input].Offset, true
+		}
 		secondary.Progress = encodeProgress(a, input)
 		commits[input].Metadata = secondary.String()
 	}

@@ -3,7 +3,6 @@ package consumer
 import (
 	"errors"
 	"fmt"
-	"net"
 	"strings"
 	"time"
 
@@ -71,7 +70,6 @@ func (s *errorStreak) persistentError(now time.Time) error {
 // returns nil if the fetch should be retried. Otherwise it returns err wrapped in ErrInput or
 // ErrInputUnreadable.
 func classifyFetchError(err error, lasted time.Duration) error {
-	var brokerErr *kerr.Error
 	_, dataLoss := errors.AsType[*kgo.ErrDataLoss](err)
 	inGracePeriod := lasted < inputGracePeriod
 	switch {
@@ -89,24 +87,16 @@ func classifyFetchError(err error, lasted time.Duration) error {
 		return unreadableError(err, "the client's protocol version is too old, check kgo.MaxVersions")
 	case errdefs.IsNonRetriable(err):
 		return unreadableError(err, "check the client's credentials and ACLs")
-	case errors.As(err, &brokerErr), isConnectionError(err):
-		return nil
 	case exceedsSizeLimit(err):
 		return unreadableError(err, "raise kgo.BrokerMaxReadBytes or kgo.BrokerMaxWriteBytes, or lower kgo.FetchMaxBytes")
+	case errdefs.IsUndecodable(err):
+		return unreadableError(errdefs.WithoutSeekAdvice(err), corruptBatchRemedy)
 	}
-	return unreadableError(errdefs.WithoutSeekAdvice(err), corruptBatchRemedy)
+	return nil // dialers, proxies and SASL mechanisms can return any error
 }
 
 // exceedsSizeLimit reports whether a request or its response was too large for the client. kgo does not export these errors.
 func exceedsSizeLimit(err error) bool { return strings.Contains(err.Error(), "BrokerMax") }
-
-// isConnectionError reports whether kgo could not send a request. It reports that if the request was to validate an offset. It does
-// not export its error for a broker that has left the metadata.
-func isConnectionError(err error) bool {
-	_, isNetErr := errors.AsType[net.Error](err)
-	_, wasClosedAtOnce := errors.AsType[*kgo.ErrFirstReadEOF](err)
-	return isNetErr || wasClosedAtOnce || errdefs.IsInvalidCertificate(err) || err.Error() == "unknown broker"
-}
 
 const corruptBatchRemedy = "a batch is corrupt or needs another kgo.WithDecompressor; if no replica has an intact copy, " +
 	"move the group's offset past the batch's lastOffset, which kafka-dump-log.sh prints, and start once with OnMismatch(OffsetAhead, Accept)"

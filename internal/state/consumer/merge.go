@@ -17,6 +17,7 @@ import (
 	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/kafka/barrier"
+	"github.com/kafkafence/persistence/internal/kafka/diagnose"
 	"github.com/kafkafence/persistence/internal/kafka/interleave"
 	"github.com/kafkafence/persistence/internal/state/ownerctx"
 )
@@ -45,12 +46,27 @@ type MergeWaitInfo struct {
 	Position int64 // the next offset to read
 	End      int64 // the offset to reach; -1 if it is not known yet
 	Waited   time.Duration
+
+	Transaction string
 }
 
 var mergeReasons = [...]string{interleave.LogEnd: "log end", interleave.Fetch: "fetch", interleave.Transaction: "open transaction"}
 
 // mergeLogInterval is the minimum time between two warnings of one kind about a partition's merge.
 const mergeLogInterval = time.Minute
+
+const (
+	// longTransactionWait is the wait for an open transaction from which on the transaction is looked up and logged.
+	longTransactionWait = 10 * time.Second
+	// maxTransactionWait is the wait from which on the member is not ready. By then, a transaction with Kafka's default timeout has ended.
+	maxTransactionWait = time.Minute
+)
+
+// blockingTransaction describes the transaction that blocks an input at an offset.
+type blockingTransaction struct {
+	offset      int64
+	description string // empty until it has been looked up
+}
 
 // mergeState connects a partition's inputs, Health and Trace to an interleave.Merger.
 type mergeState struct {
@@ -64,9 +80,10 @@ type mergeState struct {
 
 	readAheadEnds []int64 // for each of Inputs.All, the offset at which the merge stops it; nil except during Outstanding.ReadAhead
 
-	waits       []interleave.Wait // the inputs that the last step waited for
-	expired     int64             // how often MergeWait has expired
-	lastExpired MergeWaitInfo     // the last wait that has expired
+	waits       []interleave.Wait     // the inputs that the last step waited for
+	blocking    []blockingTransaction // for each of inputs, the last transaction that has caused a long wait
+	expired     int64                 // how often MergeWait has expired
+	lastExpired MergeWaitInfo         // the last wait that has expired
 
 	polling      sync.Mutex              // serializes take, and guards the fields below
 	timeOf       func(*kgo.Record) int64 // the time by which a record is merged; set by MergeBy; nil for the record's timestamp
@@ -121,6 +138,7 @@ func (ins *Inputs) take(ctx context.Context) ([]*kgo.Record, error) {
 		for _, q := range step.Queries {
 			go ins.runMergeQuery(q)
 		}
+		ins.lookUpTransactions(step.Waits)
 		if err := ins.MergeStall(); err != nil && time.Since(ins.merge.stallLogged) >= mergeLogInterval {
 			ins.merge.stallLogged = time.Now()
 			ins.log.WarnContext(repeats.Limited, "the merge of the inputs is stalled", "error", err)
@@ -152,6 +170,7 @@ func (ins *Inputs) mergeStep() (interleave.Step, error) {
 		m.inputs = inTieOrder(ins.All, ins.cfg.TieOrder)
 		for _, in := range m.inputs {
 			m.logs = append(m.logs, in.Topic.MergeLog(ins.id))
+			m.blocking = append(m.blocking, blockingTransaction{offset: interleave.Unknown})
 		}
 		m.gate = ins.openGate()
 	}
@@ -166,7 +185,7 @@ func (ins *Inputs) mergeStep() (interleave.Step, error) {
 			}
 			times := m.timesOf(records)
 			m.noteEvents(i, records)
-			m.merger.Add(i, records, position, now)
+			m.merger.Add(i, records, position, in.fetchedStable.Load(), now)
 			if times != nil {
 				m.merger.SetTimes(i, times)
 			}
@@ -245,9 +264,49 @@ func (ins *Inputs) runMergeQuery(q interleave.Query) {
 	wait.Notify(ins.wake)
 }
 
+// describe must be called without mu.
 func (m *mergeState) describe(w interleave.Wait) MergeWaitInfo {
 	in := m.inputs[w.Input]
-	return MergeWaitInfo{Topic: in.Topic.Name, Partition: in.ID, Reason: mergeReasons[w.Reason], Position: w.Position, End: w.End, Waited: time.Since(w.Since)}
+	info := MergeWaitInfo{Topic: in.Topic.Name, Partition: in.ID, Reason: mergeReasons[w.Reason], Position: w.Position, End: w.End, Waited: time.Since(w.Since)}
+
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if blocking := m.blocking[w.Input]; w.Reason == interleave.Transaction && blocking.offset == w.Position {
+		info.Transaction = blocking.description
+	}
+	return info
+}
+
+// lookUpTransactions starts to look up and log each transaction that has caused a long wait, once.
+func (ins *Inputs) lookUpTransactions(waits []interleave.Wait) {
+	m := &ins.merge
+	m.mu.Lock()
+	defer m.mu.Unlock()
+
+	for _, w := range waits {
+		isLong := w.Reason == interleave.Transaction && time.Since(w.Since) >= longTransactionWait
+		if isLong && m.blocking[w.Input].offset != w.Position {
+			m.blocking[w.Input] = blockingTransaction{offset: w.Position}
+			go ins.reportTransaction(w)
+		}
+	}
+}
+
+func (ins *Inputs) reportTransaction(w interleave.Wait) {
+	m := &ins.merge
+	log := m.logs[w.Input]
+	description := diagnose.DescribeTransaction(ins.ctx, log.Client, log.Topic.Name, log.Partition, w.Position)
+	if ins.ctx.Err() != nil {
+		return
+	}
+
+	m.mu.Lock()
+	if blocking := &m.blocking[w.Input]; blocking.offset == w.Position {
+		blocking.description = description
+	}
+	m.mu.Unlock()
+	ins.log.WarnContext(repeats.Limited, "the other inputs are waiting for an open transaction; shorten its producer's transactions, or set MergeWait if latency matters more than order",
+		"input", log.Topic.Name, "transaction", description)
 }
 
 // reportMergeExpiry reports that the merge has stopped waiting for an input that an open transaction blocks.
@@ -261,7 +320,7 @@ func (ins *Inputs) reportMergeExpiry(w MergeWaitInfo) {
 	m.mu.Unlock()
 	if time.Since(m.expiryLogged) >= mergeLogInterval {
 		m.expiryLogged = time.Now()
-		ins.log.Warn("MergeWait expired: an open transaction blocks an input, and its records may be processed after newer events; raise MergeWait above the duration of the producer's transactions, up to its maximum of 1 min",
+		ins.log.Warn("MergeWait expired: an open transaction blocks an input, and its records may be processed after newer events; remove MergeWait to keep their order",
 			"input", w.Topic, "offset", w.Position, "merge_wait", ins.cfg.MergeWait, "times", times)
 	}
 	ins.cfg.OnMergeExpiry(w)
@@ -288,12 +347,17 @@ func (ins *Inputs) MergeStatus() (waits []MergeWaitInfo, expired int64, last Mer
 	return waits, m.expired, m.lastExpired
 }
 
-// MergeStall returns an error if Poll is waiting for an input that has made no progress for
-// inputGracePeriod, unless MergeWait limits that wait.
+// MergeStall returns an error if Poll is waiting for an input that has made no progress for inputGracePeriod. For an open transaction,
+// that time is maxTransactionWait, and there is no error if MergeWait limits the wait.
 func (ins *Inputs) MergeStall() error {
 	for _, w := range ins.mergeWaits() {
-		limitedByMergeWait := w.Reason == interleave.Transaction && w.Err == nil
-		if idle := time.Since(w.Progressed); idle >= inputGracePeriod && !limitedByMergeWait {
+		idle := time.Since(w.Progressed)
+		isTransaction := w.Reason == interleave.Transaction && w.Err == nil
+		switch {
+		case isTransaction && idle >= maxTransactionWait && ins.cfg.MergeWait == interleave.NoLimit:
+			return fmt.Errorf("persistence: merging the inputs: an open transaction has blocked %v for %v and holds up the other inputs (%s); end it, or set MergeWait",
+				ins.merge.inputs[w.Input], idle.Round(time.Second), ins.merge.describe(w).Transaction)
+		case !isTransaction && idle >= inputGracePeriod:
 			return errdefs.WithCause(fmt.Errorf("persistence: merging the inputs: %v has been at offset %d for %v (waiting for: %s) and holds up the other inputs; check its leader and the network",
 				ins.merge.inputs[w.Input], w.Position, idle.Round(time.Second), mergeReasons[w.Reason]), w.Err)
 		}

@@ -344,7 +344,7 @@ func (o *Outstanding) WouldBeFull(records, bytes int) bool {
 
 // OutstandingSize returns the bytes with which a record counts toward the limit.
 func OutstandingSize(r *kgo.Record) int {
-	return min(len(r.Key)+len(r.Value)+wire.HeaderSize(r.Headers), maxOutstandingBytes)
+	return min(wire.RecordMemory(r), maxOutstandingBytes)
 }
 
 // Len returns the number of records from the oldest outstanding one on, and since when there have been

@@ -91,7 +91,7 @@ func (s *Sampler) Sample(o *Outstanding, fetchMaxWait time.Duration, now time.Ti
 		}
 		if w.Reason == interleave.Transaction {
 			wait.Since = w.Since
-			wait.Allowed = ins.cfg.MergeWait
+			wait.Allowed = min(ins.cfg.MergeWait, maxTransactionWait)
 		}
 		p.Waits = append(p.Waits, wait)
 	}

@@ -1,6 +1,7 @@
 package group
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"maps"
@@ -29,6 +30,7 @@ type connections struct {
 	mu                   sync.Mutex
 	open                 map[net.Conn]bool
 	refusedAt            map[int32]time.Time // by broker ID, its first refusal of a connection since any broker has responded
+	heartbeats           [2]time.Time        // when the last two group requests with a response were sent, the newer one last
 	hasLostHeartbeatConn bool                // a connection that may have carried the heartbeats has failed since any broker has responded
 }
 
@@ -125,6 +127,9 @@ func (c *connections) OnBrokerE2E(_ kgo.BrokerMetadata, key int16, e2e kgo.Broke
 	if e2e.Err() == nil && showsLiveSession {
 		c.lastResponse.Store(time.Now())
 	}
+	if e2e.Err() == nil && (showsLiveSession || k == kmsg.JoinGroup) {
+		c.noteHeartbeat(time.Now().Add(-e2e.DurationE2E()))
+	}
 	if kmsg.Key(key) == kmsg.JoinGroup {
 		c.usedJoinGroup.Store(true)
 		if e2e.Err() == nil {
@@ -132,6 +137,21 @@ func (c *connections) OnBrokerE2E(_ kgo.BrokerMetadata, key int16, e2e kgo.Broke
 		}
 		c.isAwaitingJoin.Store(false)
 	}
+}
+
+func (c *connections) noteHeartbeat(sent time.Time) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.heartbeats = [2]time.Time{cmp.Or(c.heartbeats[1], sent), sent}
+}
+
+// isSessionAlive reports whether the coordinator cannot have expired the member, given its timeout. The first response after a longer gap may say
+// that it has, and a hook does not see that. kgo has acted on it by the second.
+func (c *connections) isSessionAlive(timeout time.Duration) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	previous, last := c.heartbeats[0], c.heartbeats[1]
+	return time.Since(last) < timeout && last.Sub(previous) < timeout
 }
 
 func (c *connections) OnBrokerWrite(_ kgo.BrokerMetadata, key int16, _ int, _, _ time.Duration, err error) {

@@ -282,8 +282,7 @@ func (s sink) ReasonToReload(id int32, newHistory bool) (reason string) {
 // The rest of this file handles a log start that rises, through DeleteRecords or retention.
 //
 // An owner with its state in memory loses nothing then, so neither may one with a copy: the rows stay until its
-// Lease ends. Ending the ownership instead would not do, because a takeover reports the loss only if nothing was
-// committed above the new log start. In that one case, the ownership does end, before a write hides the loss.
+// Lease ends, and the next takeover reports the loss. The ownership ends only if nothing was committed above the new log start.
 //
 // Under retention, the log start of a view's topic rises all the time, and a trim reads all rows. So a Reader hides
 // the rows below the log start, and they are deleted only when it has risen by a part of the log's length.
@@ -305,7 +304,7 @@ func (s sink) Trim(id int32, logStart int64) bool {
 		switch {
 		case err != nil:
 			return err
-		case !lost: // compaction can raise the log start too
+		case !lost:
 			trimmed := c.savedCheckpoint
 			trimmed.LogStart = logStart
 			return c.commit(trimmed)
@@ -314,7 +313,7 @@ func (s sink) Trim(id int32, logStart int64) bool {
 			s.endLeases(c, "all snapshots were deleted from the log")
 		default:
 			s.cfg.Logger.Warn("records were deleted from the snapshot log; this owner keeps its state, "+
-				"but the next owner will lack the keys that have no later snapshot",
+				"but the next takeover will report SnapshotsEmptied",
 				"partition", id, "log_start", logStart)
 		}
 		return s.trim(c, logStart)

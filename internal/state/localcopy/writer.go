@@ -76,6 +76,9 @@ func (w *writer) summarize(records []*kgo.Record) (rows []Row, rebuilt bool) {
 			}
 			continue
 		}
+		if format.IsCheckpoint(r) {
+			continue
+		}
 		w.noteSources(r.Key, headers)
 
 		row := Row{

@@ -105,11 +105,16 @@ func (t *Tracker) GetValue(r *kgo.Record, s *State, id string) (Value, error) {
 	if err != nil {
 		return Value{}, err
 	}
-	defer a.Unlock()
 
 	found := table.Copy{OmitsKey: true}
 	index := a.useValueLocked(s, id)
 	err = a.readLocked(&a.states[index], &found)
+	isExpiry := a.isExpiry()
+	a.Unlock()
+
+	if err == nil && found.Value == nil && !isExpiry {
+		err = t.checkAbsent(r.Context, missingState{recordKey: r.Key, named: s, id: id})
+	}
 	return Value{ID: id, Data: found.Value, Headers: found.OwnHeaders()}, err
 }
 
@@ -168,13 +173,20 @@ func (t *Tracker) ScanValues(r *kgo.Record, s *State, yield func(Value) bool) er
 	if err != nil {
 		return err
 	}
+	isExpiry := a.isExpiry()
 	a.Unlock()
 
+	hasValues := false
 	prefix := string(format.AppendNamedKey(nil, s.Prefix, r.Key, ""))
 	sc := scan{tracker: t, cursor: keyindex.NewNamedCursor(prefix), isOfValues: true}
-	return sc.run(r.Context, prefix, func(found *Snapshot) bool {
+	err = sc.run(r.Context, prefix, func(found *Snapshot) bool {
+		hasValues = true
 		return yield(Value{ID: string(found.Key[len(prefix):]), Data: found.Value, Headers: found.Headers})
 	})
+	if err != nil || hasValues || isExpiry {
+		return err
+	}
+	return t.checkAbsent(r.Context, missingState{recordKey: r.Key, named: s, isAll: true})
 }
 
 // QueryValue returns a copy of a committed value. It may wait for the partition's recovery.

@@ -76,7 +76,7 @@ var mismatches = [...]mismatchSpec{
 		cause:   "events were processed, but their snapshots are gone",
 		risk:    "State is missing, unless there never was any",
 		choices: []Choice{Fail, Accept, Resume, Rebuild, Refuse},
-		accept:  "continues at the group's offset with any remaining snapshots, which is correct for a service that has had no state",
+		accept:  "continues at the group's offset with any remaining snapshots; the other keys start without a state",
 	},
 	ForeignSnapshots: {
 		name:    "ForeignSnapshots",
@@ -105,6 +105,13 @@ var mismatches = [...]mismatchSpec{
 		risk:    "The keys that now belong in other partitions would start with empty state",
 		choices: []Choice{Fail, Accept},
 		accept:  "leaves each state in its partition, which is correct only if the producers keep each key in its partition too",
+	},
+	SplitKey: { // found by package placement, and never by Decide
+		name:    "SplitKey",
+		cause:   "a record's key has its state in another partition",
+		risk:    "The key would start with empty state",
+		choices: []Choice{Fail, Accept},
+		accept:  "gives the key a second state",
 	},
 }
 

@@ -87,7 +87,9 @@ func (f Finding) isOffered(c Choice) bool {
 		return !f.isBeyondInput() // the service cannot continue at such an offset
 	}
 	if c == Resume {
-		return !format.TopicIDsDiffer(f.SourceID, f.InputID) // it would apply the offset of another topic
+		// It would apply the offset of another topic, or replay nothing because the newest snapshots remain.
+		hasNewest := f.hasLostOldest() && f.Start < f.End
+		return !format.TopicIDsDiffer(f.SourceID, f.InputID) && !(f.Mismatch == SnapshotsEmptied && hasNewest)
 	}
 	return c != Fail
 }
@@ -158,7 +160,7 @@ func (f Finding) Effect(c Choice) string {
 			return "replays from the offset that any remaining snapshots cover, and produces the outputs again; " +
 				"if none remain, it starts at the input's log start, and state from older events is lost"
 		}
-		return "replays from the offset that the snapshots cover; no event is skipped, and outputs of events that are in no snapshot are produced again"
+		return "continues at the last offset that the snapshot topic has recorded; no event is skipped"
 	case Rebuild:
 		if f.SnapshotTopic == "" { // a stateless service
 			return "reprocesses the input from its log start; all outputs are produced again"
@@ -284,8 +286,12 @@ func (f Finding) evidence() string {
 	if f.VouchedEnd < 0 {
 		return commit + ", and " + snapshots
 	}
+	meta, _ := format.ParseMetadata(f.Metadata)
 	text := fmt.Sprintf("%s, and the last commit requires everything below %d", snapshots, f.VouchedEnd)
-	if meta, _ := format.ParseMetadata(f.Metadata); format.TopicIDsDiffer(meta.Snapshots, f.SnapshotsID) {
+	if meta.Start > 0 {
+		text += fmt.Sprintf(" from %d on", meta.Start)
+	}
+	if format.TopicIDsDiffer(meta.Snapshots, f.SnapshotsID) {
 		text += fmt.Sprintf(" in topic ID %s, but this topic's ID is %s", meta.Snapshots, f.SnapshotsID)
 	}
 	return text

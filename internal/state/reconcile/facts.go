@@ -22,6 +22,7 @@ type Facts struct {
 	Tail          *snapshotlog.Summary // the snapshot log after the last commit; nil if it has not been read
 	Tombstones    *FoundTombstones     // nil if they have not been read
 	Recovered     snapshotlog.Origins  // set if they have ended the recovery of the previous ownership
+	HasTicks      bool                 // the owner is a loop with ticks
 	SkipsFinished bool                 // the owner skips the records that a progress list calls finished
 
 	// ResumesAfterReset makes Resume the choice for OffsetBehind if the snapshots cover events from the group's offset on.
@@ -31,8 +32,6 @@ type Facts struct {
 	MarkersTakeNoOffset bool
 	// EndsWithoutRecord is set if the last offset of the snapshot log has been read, and holds no committed record.
 	EndsWithoutRecord bool
-
-	ignoresCommits bool // see WithoutCommits
 
 	Growth Growth // zero for a job's step, and without state
 
@@ -97,6 +96,26 @@ func (f *Facts) SecondaryTopics() (names []string) {
 		names = append(names, in.Input)
 	}
 	return names
+}
+
+// LogEnding returns a summary of the snapshot log's last records. It is empty unless they have been read.
+func (f *Facts) LogEnding() *snapshotlog.Summary {
+	return cmp.Or(f.Scanned, f.Tail, &snapshotlog.EmptySummary)
+}
+
+// NeededFrom returns format.Metadata.Start for the commits of an owner that follows the plan. The records before a rebuild's
+// tombstones, and those tombstones, may be deleted.
+func (f *Facts) NeededFrom(plan Plan, rebuildTombstones int) int64 {
+	last, _ := format.ParseMetadata(f.Committed.Metadata)
+	switch {
+	case f.Stateless || f.Positions.KeepsNoState():
+		return format.Unknown
+	case plan.Rebuild:
+		return f.Snapshots.End + int64(rebuildTombstones)
+	case format.TopicIDsDiffer(last.Snapshots, f.SnapshotID):
+		return f.Snapshots.Start
+	}
+	return max(f.Snapshots.Start, min(last.Start, f.Snapshots.End))
 }
 
 // Agreement returns the offsets and topic IDs that Decide compares for the primary input.
@@ -168,6 +187,7 @@ type inputCheck struct {
 	recordedID           string // the input's topic ID according to the commits
 	streamTime           int64  // the input's stream time according to the snapshots
 	resumesFromSnapshots bool   // resume from the snapshots instead of the commit
+	lostOffset           int64  // the offset of a later transaction whose commit is lost; otherwise 0
 }
 
 // checks prepares the check of each input, the primary one first.
@@ -196,8 +216,8 @@ func (f *Facts) newCheck(index int, in InputFacts) *inputCheck {
 	meta, byLibrary := in.parseCommit()
 
 	// The position replaces a missing offset. The highest offset would skip the rest of a rewind.
-	position := summary.PositionOffset(index, in.Input)
-	if f.hasOnlyPositions() && in.Committed.Offset < 0 && position >= 0 {
+	position := summary.LastOffsetOf(index, in.Input)
+	if f.Positions.KeepsNoState() && in.Committed.Offset < 0 && summary.Position != "" && position >= 0 {
 		stored.Committable = position
 	}
 
@@ -229,7 +249,7 @@ func (f *Facts) newCheck(index int, in InputFacts) *inputCheck {
 func (f *Facts) newSecondaryCheck(index int, in InputFacts, primary *inputCheck) *inputCheck {
 	c := f.newCheck(index, in)
 	c.Foreign = primary.Foreign
-	c.committedByLibrary = c.meta.Primary != "" // this library's commit of a secondary input names the primary one
+	c.committedByLibrary = c.committedByLibrary && c.meta.Primary != "" // this library's commit of a secondary input names the primary one
 	c.recordedID = cmp.Or(primary.meta.IDOf(in.Input), c.recordedID)
 	c.wasConsumed = slices.Contains(primary.meta.Secondary, in.Input)
 
@@ -252,7 +272,7 @@ func (f *Facts) newSecondaryCheck(index int, in InputFacts, primary *inputCheck)
 // foreignSnapshots counts the snapshots that another program wrote after this library's last commit,
 // or after its last snapshot if recordedEnd is unknown.
 func (f *Facts) foreignSnapshots(recordedEnd int64) int64 {
-	summary := cmp.Or(f.Scanned, f.Tail, &snapshotlog.EmptySummary)
+	summary := f.LogEnding()
 	beforeLastCommit := summary.LastForeign < recordedEnd
 	noTraceOfLibrary := recordedEnd < 0 && summary.Committable < 0
 	if beforeLastCommit || noTraceOfLibrary {

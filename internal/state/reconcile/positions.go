@@ -1,14 +1,11 @@
 package reconcile
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"slices"
 
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/internal/kafka/offsets"
-	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
 // PositionRules describes a service that ends each transaction with a position record, as the steps of a job do.
@@ -23,54 +20,12 @@ type PositionRules struct {
 	IsExpiringLink func(topic string) bool
 }
 
-// Position returns the commit metadata in the snapshot log's last record, if the log was scanned and that is a position.
+// KeepsNoState reports whether the rules are those of a step without state. r may be nil.
+func (r *PositionRules) KeepsNoState() bool { return r != nil && r.HasNoState }
+
+// Position returns the commit metadata in the snapshot log's last record, if that was read and is a position.
 // Each transaction ends with a position, so it describes the last commit of this library.
-func (f *Facts) Position() string {
-	if f.Scanned == nil {
-		return ""
-	}
-	return f.Scanned.Position
-}
-
-// HasLostCommit reports whether a step without state has committed a transaction after the group's last commit. Kafka can commit
-// the records and lose the offsets, for example if it skips a marker. The step could not recognize the events of a replay.
-// Decide asks for the Tail or a scan if events and records follow the commit. Without either, the result is false.
-func (f *Facts) HasLostCommit() bool {
-	summary := cmp.Or(f.Scanned, f.Tail)
-	if !f.hasOnlyPositions() || summary == nil {
-		return false
-	}
-
-	// A tool can move an offset back and keep its metadata. The log end in that metadata then still covers the position.
-	commit, byLibrary := format.ParseMetadata(f.Committed.Metadata)
-	followsCommit := summary.LastOffset >= f.requiredEnd(commit.End, commit.Markers)
-	if !byLibrary || !followsCommit {
-		return false
-	}
-
-	for i, in := range f.Inputs() {
-		isSameTopic := !format.TopicIDsDiffer(summary.Input(i, in.Input).ID, in.InputID)
-		if isSameTopic && summary.PositionOffset(i, in.Input) > in.Committed.Offset {
-			return true
-		}
-	}
-	return false
-}
-
-func (f *Facts) hasOnlyPositions() bool { return f.Positions != nil && f.Positions.HasNoState }
-
-// WithoutCommits returns the facts as they would be if the group's offsets had expired, so that the position record replaces them.
-// The choice for OffsetMissing does not apply, because the operator has made it for another situation.
-func (f Facts) WithoutCommits() Facts {
-	none := wire.Commit{Offset: offsets.NoPosition, Epoch: wire.NoEpoch}
-	f.ignoresCommits = true
-	f.Committed = none
-	f.Secondary = slices.Clone(f.Secondary)
-	for i := range f.Secondary {
-		f.Secondary[i].Committed = none
-	}
-	return f
-}
+func (f *Facts) Position() string { return f.LogEnding().Position }
 
 // HadJobFormat2 reports whether the last commit or the position has format.Metadata.JobFormat2.
 func (f *Facts) HadJobFormat2() bool {

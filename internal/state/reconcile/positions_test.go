@@ -10,7 +10,7 @@ import (
 	"github.com/kafkafence/persistence/internal/state/snapshotlog"
 )
 
-func TestOnlyAPositionAheadOfTheCommitShowsALostCommit(t *testing.T) {
+func TestOnlyACheckpointAheadOfTheCommitShowsALostCommit(t *testing.T) {
 	endingAt := func(end int64) string { return format.Metadata{End: end}.String() }
 	for name, c := range map[string]struct {
 		change func(*Facts)
@@ -36,14 +36,23 @@ func TestOnlyAPositionAheadOfTheCommitShowsALostCommit(t *testing.T) {
 		"the step has state": {func(f *Facts) {
 			f.Tail.LastCommittable++
 			f.Positions.HasNoState = false
-		}, false},
+		}, true},
+		"a loop's tick is ahead": {func(f *Facts) {
+			f.Positions, f.Tail.Position = nil, ""
+			f.Tail.Ticks.Time = 1
+		}, true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := Facts{
 				Positions: &PositionRules{HasNoState: true},
-				Input:     "first", InputID: "id", Committed: wire.Commit{Offset: 40, Metadata: endingAt(100)},
-				Secondary: []InputFacts{{Input: "second", Committed: wire.Commit{Offset: 7}}},
+				Input:     "first", InputID: "id", Committed: wire.Commit{Offset: 40, Metadata: endingAt(100)}, InputLog: wire.Span{End: 50},
+				Snapshots: wire.Span{End: 102},
+				Secondary: []InputFacts{{
+					Input: "second", InputLog: wire.Span{End: 50},
+					Committed: wire.Commit{Offset: 7, Metadata: format.Metadata{}.ForSecondary("first", "", 0).String()},
+				}},
 				Tail: &snapshotlog.Summary{
+					Records:         1,
 					Position:        endingAt(102),
 					LastOffset:      100,
 					LastCommittable: 40,
@@ -53,7 +62,7 @@ func TestOnlyAPositionAheadOfTheCommitShowsALostCommit(t *testing.T) {
 			}
 			c.change(&f)
 
-			require.Equal(t, c.isLost, f.HasLostCommit())
+			require.Equal(t, c.isLost, Decide(f, func(Mismatch) Choice { return Fail }).HasLostCommit)
 		})
 	}
 }

@@ -22,8 +22,10 @@
 //	4  the snapshot log was truncated    end 90, recorded 100      SnapshotsTruncated   fail
 //	5  retention has deleted input       offset 40, start 45       OffsetBelowInput     fail
 //	6  the tombstone has expired         0 tombstones, counted 1   TombstonesExpired    fail
+//	7  old snapshots were deleted        start 20, recorded 0      SnapshotsEmptied     fail
+//	8  a later commit has been lost      offset 40, header 44      none                 resume at 44
 //
-// Continuing in rows 3 to 5 would silently lose the effects of events. In row 6, the replay would process bob's events
+// Continuing in rows 3 to 5 and 7 would silently lose the effects of events. In row 6, the replay would process bob's events
 // from offset 40 on a second time, because only the tombstone shows that they were processed. Compaction removes
 // a tombstone without changing the log's end, so only the count reveals the loss.
 //
@@ -53,6 +55,7 @@ type Plan struct {
 	StreamTimes    []int64            // stream time of each input at its resume offset
 	SnapshotEnds   []int64            // for each input, an offset from which on no snapshot contains an event; not valid for a rebuild
 	From           string             // the origin of the primary input's resume offset
+	HasLostCommit  bool               // the snapshot log ends with a transaction that is later than the group's commit
 	Rebuild        bool
 	Outcome        Outcome
 }
@@ -61,7 +64,7 @@ type Plan struct {
 // partitions change neither the records that were processed nor the state of any key.
 func (p Plan) TrustsCommits() bool {
 	outdatesCommits := func(f Finding) bool { return f.Mismatch != TombstonesExpired && f.Mismatch != PartitionCountChanged }
-	return !p.Rebuild && !slices.ContainsFunc(p.Findings, outdatesCommits)
+	return !p.Rebuild && !p.HasLostCommit && !slices.ContainsFunc(p.Findings, outdatesCommits)
 }
 
 // HasReplacedInput reports whether an input's offsets may now belong to other events than those that the service has read.
@@ -159,19 +162,21 @@ func Decide(f Facts, choice func(Mismatch) Choice) Plan {
 			r.report(SourceAboveInput, c)
 		}
 	}
+	r.checkLastCheckpoint()
 	for _, c := range r.checks {
 		r.chooseResume(c)
 	}
 
-	if exposed := r.exposedToForeignSnapshots(); exposed != nil {
-		// Another program's snapshots would lie above the end that the last commit recorded.
-		tailUnread := f.isUnscanned() && f.Tail == nil
-		if tailUnread && f.mayHaveSnapshotsFrom(primary.VouchedEnd) {
-			return Plan{NeedTail: true, TailFrom: primary.VouchedEnd}
-		}
-		if exposed.Foreign > 0 {
-			r.report(ForeignSnapshots, exposed)
-		}
+	// The records of a lost commit would lie above the end that the last commit has recorded, and so would another program's snapshots.
+	// They matter if events are left, or for a loop's ticks.
+	exposed := r.exposedToForeignSnapshots()
+	mayHaveLostTicks := f.HasTicks && primary.committedByLibrary && len(r.Findings) == 0
+	tailUnread := f.isUnscanned() && f.Tail == nil
+	if (exposed != nil || mayHaveLostTicks) && tailUnread && f.mayHaveSnapshotsFrom(r.oldestRecordedEnd()) {
+		return Plan{NeedTail: true, TailFrom: r.oldestRecordedEnd()}
+	}
+	if exposed != nil && exposed.Foreign > 0 {
+		r.report(ForeignSnapshots, exposed)
 	}
 
 	if query := r.checkTombstones(); query != nil {
@@ -203,11 +208,8 @@ func IsSourceAbove(source, inputEnd int64) bool { return source > 0 && source >=
 // the snapshots.
 func (r *reconciler) report(m Mismatch, c *inputCheck) Choice {
 	choice := r.choice(m)
-	if r.hasOnlyPositions() {
+	if r.Positions.KeepsNoState() {
 		choice = r.choiceWithoutState(m, r.choice)
-	}
-	if m == OffsetMissing && r.ignoresCommits {
-		choice = Resume
 	}
 	if m == OffsetBehind && r.ResumesAfterReset && c.isCoveredBySnapshots() {
 		choice = Resume
@@ -266,6 +268,9 @@ func (r *reconciler) checkCommit(c *inputCheck) {
 	if c.committedByLibrary && !r.Stateless {
 		r.checkSnapshotLog(c)
 		r.checkReturningInput(c)
+	}
+	if !c.committedByLibrary && c.hasLostOldest() { // a tool has moved the offset, and kept the metadata
+		r.report(SnapshotsEmptied, c)
 	}
 	if !c.committedByLibrary && !c.isNewInput {
 		r.checkAgainstHeaders(c)
@@ -364,7 +369,50 @@ func (r *reconciler) checkSnapshotLog(c *inputCheck) {
 		r.report(SnapshotsEmptied, c)
 	case format.TopicIDsDiffer(c.meta.Snapshots, c.SnapshotsID):
 		r.report(SnapshotsTruncated, c)
+	case c.hasLostOldest():
+		r.report(SnapshotsEmptied, c)
 	}
+}
+
+// hasLostOldest reports whether the snapshot log starts above records that the commit needs. Kafka's log cleaner never raises the start.
+func (a Agreement) hasLostOldest() bool {
+	meta, _ := format.ParseMetadata(a.Metadata)
+	return meta.HasStart && meta.Start < min(a.Start, meta.End) && !a.usedOtherSnapshotTopic()
+}
+
+// oldestRecordedEnd returns the lowest end of the snapshot log in the inputs' commits. Each transaction commits all inputs, so the ends
+// differ only if a tool has put an earlier commit back.
+func (r *reconciler) oldestRecordedEnd() int64 {
+	end := r.checks[0].VouchedEnd
+	for _, c := range r.checks[1:] {
+		if c.committedByLibrary && c.wasConsumed {
+			end = min(end, r.requiredEnd(c.meta.PrimaryEnd, c.meta.Markers))
+		}
+	}
+	return end
+}
+
+// checkLastCheckpoint finds a transaction that has committed after the group's last commit. Kafka can commit the records and lose the
+// offsets, for example if it skips a marker. A replay would repeat the ticks, and the outputs of events that have changed no state.
+func (r *reconciler) checkLastCheckpoint() {
+	// A tool can move an offset back and keep its metadata. The log end in that metadata then still covers the checkpoint.
+	primary, last := r.checks[0], r.LogEnding()
+	if !primary.committedByLibrary || len(r.Findings) > 0 || last.LastOffset < r.oldestRecordedEnd() {
+		return
+	}
+
+	for i, c := range r.checks {
+		if format.TopicIDsDiffer(last.Input(i, c.Topic).ID, c.InputID) {
+			return // checkOrigins and the recovery deal with the snapshots of another input
+		}
+	}
+	for i, c := range r.checks {
+		if at := last.LastOffsetOf(i, c.Topic); at > max(c.Committed, 0) {
+			c.lostOffset = at
+			r.HasLostCommit = true
+		}
+	}
+	r.HasLostCommit = r.HasLostCommit || last.Ticks.After(primary.meta.Ticks)
 }
 
 // chooseResume adds an input's resume offset to the plan and checks that the input log has it.
@@ -372,8 +420,11 @@ func (r *reconciler) chooseResume(c *inputCheck) {
 	position, from := r.resumePosition(c)
 
 	streamTime := c.streamTime
-	if from == FromCommit {
+	if from == FromCommit || c.lostOffset > 0 {
 		streamTime = max(streamTime, c.meta.StreamTime)
+	}
+	if c.lostOffset > 0 {
+		streamTime = max(streamTime, r.LogEnding().Input(slices.Index(r.checks, c), c.Topic).StreamTime)
 	}
 	if c.isNewInput { // its older events must not reopen closed windows
 		streamTime = max(streamTime, r.checks[0].meta.Watermark)
@@ -413,6 +464,8 @@ func (r *reconciler) resumePosition(c *inputCheck) (position offsets.Position, f
 	stateMissing := r.snapshotsLost || committedWithoutSnapshots
 
 	switch {
+	case c.lostOffset > 0:
+		return withoutEpoch(c.lostOffset), FromSnapshots
 	case c.resumesFromSnapshots && c.Committable >= 0:
 		return withoutEpoch(c.Committable), FromSnapshots
 	case c.resumesFromSnapshots && !c.isNewInput && stateMissing: // no snapshot accounts for any event

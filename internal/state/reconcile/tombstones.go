@@ -69,11 +69,11 @@ func (r *reconciler) checkTombstones() *TombstoneQuery {
 
 // lastCommitMetadata returns the metadata of the last commit. If the group has lost that commit, it returns the copy in the snapshot log.
 func (r *reconciler) lastCommitMetadata() format.Metadata {
-	if r.checks[0].committedByLibrary {
+	if r.checks[0].committedByLibrary && !r.HasLostCommit {
 		return r.checks[0].meta
 	}
-	if r.Scanned != nil && r.Scanned.Deleted != "" {
-		return format.ParseDeleted(r.Scanned.Deleted)
+	if deleted := r.LogEnding().Deleted; deleted != "" {
+		return format.ParseDeleted(deleted)
 	}
 
 	last, _ := format.ParseMetadata(r.Position())

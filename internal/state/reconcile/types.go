@@ -19,6 +19,7 @@ const (
 	RebuildInterrupted
 	TombstonesExpired
 	PartitionCountChanged
+	SplitKey
 )
 
 // Choice is what a takeover does about a Mismatch; see persistence.Choice.

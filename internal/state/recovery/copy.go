@@ -148,7 +148,7 @@ func (p *Partition) sampleCopy(lease *localcopy.Lease) error {
 	rows, err := lease.Rows(nil, sampledRows)
 	states := new(placement.StateSample)
 	for _, row := range rows {
-		states.Add(row.Key, format.HasState(row.Value, row.Headers))
+		states.Add(row.Key, row.Value, row.Source, row.Headers)
 	}
 	p.cfg.Keys.Recovered(states)
 	return err

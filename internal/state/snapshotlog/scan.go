@@ -69,14 +69,14 @@ func (s *Summary) Input(index int, topic string) StoredInput {
 	}
 }
 
-// PositionOffset returns an input's offset in the position record that ends a scan, or offsets.NoPosition. After a rewind, it
+// LastOffsetOf returns an input's offset in the checkpoint that ends a scan, or offsets.NoPosition. After a rewind, it
 // is below the highest committable offset. The arguments are those of Input.
-func (s *Summary) PositionOffset(index int, topic string) int64 {
-	at, isStored := s.LastCommittable, true
+func (s *Summary) LastOffsetOf(index int, topic string) int64 {
+	at, isStored := s.LastCommittable, s.Records > 0
 	if index > 0 {
 		at, isStored = s.NewestSecondary[topic]
 	}
-	if s.Position == "" || !isStored {
+	if !isStored || s.LastCommittable < 0 {
 		return offsets.NoPosition
 	}
 	return at

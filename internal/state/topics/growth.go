@@ -3,11 +3,9 @@ package topics
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
-
-	"github.com/twmb/franz-go/pkg/kerr"
-	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/wait"
@@ -23,7 +21,8 @@ import (
 //   - It has several inputs. An order waits in partition 6, while its payment still arrives in partition 2 of an input that has not grown.
 //   - It uses time. A payment waits in partition 6, while the order's timeout fires in partition 2.
 //
-// A loop whose records have no keys continues with any count, because its states belong to their partitions.
+// A loop whose records have no keys, or whose keys determine no partition, continues with any count, because its states
+// belong to their partitions.
 //
 // The invariant: a transaction commits only after a count of the inputs' partitions that began after its records were fetched. A producer
 // learns of added partitions from the brokers, so that count includes all partitions that the records' producers knew of. The exception
@@ -34,15 +33,17 @@ const leaderCountTimeout = time.Second
 
 // growth has the counts of a Set.
 type growth struct {
+	counter wire.PartitionCounter
+
 	mu       sync.Mutex
 	latest   *count // the last one that has begun; nil before the first
 	reported int    // the highest partition count that was logged as an addition
 }
 
-// count is one request for the inputs' metadata.
+// count is one count of the inputs' partitions.
 type count struct {
 	done   chan struct{} // closed once the other fields are set
-	inputs []kmsg.MetadataResponseTopic
+	inputs map[string]int32
 	err    error
 }
 
@@ -51,7 +52,7 @@ type ServiceFacts struct {
 	Partitions int  // the snapshot topic's count at the takeover
 	Drained    int  // during fencectl repartition --drain, the number of partitions that are processed; otherwise 0
 	UsesTime   bool // see format.Metadata.UsesTime
-	HasNoKeys  bool // the partition has fetched records, and none has had a key
+	HasNoKeys  bool // the partition has fetched records, and none has had a key that can move
 }
 
 // GrowthCheck checks the records that a partition had fetched when Set.NewGrowthCheck was called. It is not safe for concurrent use.
@@ -79,42 +80,39 @@ func (c *GrowthCheck) Start() {
 	primary := c.set.Primary()
 	leader, _, _ := primary.consumer.PartitionLeader(primary.Name, c.partition)
 	if leader < 0 {
-		c.joinCount(c.set.Reader, wire.LookupTimeout)
+		c.joinCount(wire.AnyBroker, wire.LookupTimeout)
 		return
 	}
-	c.joinCount(c.set.Reader.Broker(int(leader)), leaderCountTimeout)
+	c.joinCount(leader, leaderCountTimeout)
 }
 
-func (c *GrowthCheck) joinCount(broker kmsg.Requestor, timeout time.Duration) {
+func (c *GrowthCheck) joinCount(broker int32, timeout time.Duration) {
 	g := &c.set.growth
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
 	if g.latest == c.tooEarly {
 		g.latest = &count{done: make(chan struct{})}
-		go g.latest.request(broker, timeout, c.set.cfg.User.Topics)
+		go g.latest.request(c.set, broker, timeout)
 	}
 	c.count = g.latest
 }
 
 // request has no context of a caller, because other partitions may join the count. Closing the client ends it.
-func (c *count) request(broker kmsg.Requestor, timeout time.Duration, topics []string) {
+func (c *count) request(s *Set, broker int32, timeout time.Duration) {
 	defer close(c.done)
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
+	c.inputs, c.err = s.growth.counter.Count(ctx, s.Reader, broker, s.cfg.User.Topics)
+}
 
-	response, err := wire.MetadataRequest(topics...).RequestWith(ctx, broker)
-	if err != nil {
-		c.err = err
-		return
-	}
-
-	c.inputs = response.Topics
-	for _, input := range c.inputs {
-		if err := kerr.ErrorForCode(input.ErrorCode); err != nil && len(input.Partitions) == 0 {
-			c.err = err
-		}
-	}
+// HasGrown reports whether a new count finds more partitions in an input than the snapshot topic has. It retries until ctx ends.
+func (s *Set) HasGrown(ctx context.Context) bool {
+	_, snapshots := s.Partitions()
+	check := s.NewGrowthCheck(0, ServiceFacts{})
+	check.Start()
+	hasGrown := func(input string) bool { return int(check.count.inputs[input]) > snapshots }
+	return check.awaitCount(ctx) == nil && slices.ContainsFunc(s.cfg.User.Topics, hasGrown)
 }
 
 // Wait blocks until the partitions are counted, and asks other brokers if that fails. The error matches errdefs.ErrPartitionMismatch
@@ -122,6 +120,9 @@ func (c *count) request(broker kmsg.Requestor, timeout time.Duration, topics []s
 func (c *GrowthCheck) Wait(ctx context.Context) error {
 	c.Start()
 	if err := c.awaitCount(ctx); err != nil {
+		return err
+	}
+	if err := c.compare(c.count.inputs); err != nil {
 		return err
 	}
 
@@ -136,7 +137,7 @@ func (c *GrowthCheck) awaitCount(ctx context.Context) error {
 	for range wait.Attempts(ctx, 5*time.Millisecond, time.Second) {
 		if lastErr != nil {
 			c.tooEarly = c.count
-			c.joinCount(c.set.Reader, wire.LookupTimeout)
+			c.joinCount(wire.AnyBroker, wire.LookupTimeout)
 		}
 
 		select {
@@ -145,24 +146,24 @@ func (c *GrowthCheck) awaitCount(ctx context.Context) error {
 			continue
 		}
 		if lastErr = c.count.err; lastErr == nil {
-			return c.compare(c.count.inputs)
+			return nil
 		}
 	}
 	return fmt.Errorf("counting the input's partitions: %w", errdefs.WithCause(context.Cause(ctx), lastErr))
 }
 
-func (c *GrowthCheck) compare(inputs []kmsg.MetadataResponseTopic) error {
+func (c *GrowthCheck) compare(counts map[string]int32) error {
 	s := c.set
-	for _, input := range inputs {
-		count := len(input.Partitions)
+	for _, input := range s.cfg.User.Topics {
+		count := int(counts[input])
 		if count <= c.service.Partitions {
 			continue
 		}
 		if harm := c.harmOf(count); harm != "" {
 			return fmt.Errorf("persistence: input topic %s has grown from %d to %d partitions, so %s: %w; "+
-				"no result was committed for such a key; %s", *input.Topic, c.service.Partitions, count, harm, errdefs.ErrPartitionMismatch, s.growthRemedy())
+				"no result was committed for such a key; %s", input, c.service.Partitions, count, harm, errdefs.ErrPartitionMismatch, s.growthRemedy())
 		}
-		if s.reportGrowth(*input.Topic, count, c.service.Partitions) {
+		if s.reportGrowth(input, count, c.service.Partitions) {
 			s.Primary().consumer.ForceMetadataRefresh() // the group then assigns the added partitions, whose refusal shows in Health
 		}
 	}
@@ -233,7 +234,7 @@ func (s *Set) RefuseFirstKey(from, to int) Refusal {
 }
 
 func (s *Set) growthRemedy() string {
-	remedy := "stop all members, and move the state with fencectl repartition (see docs/operate/runbooks.md#more-partitions-for-the-input)"
+	remedy := "stop the producers and all members, and move the state with fencectl repartition (see docs/operate/runbooks.md#more-partitions-for-the-input)"
 	if len(s.Inputs()) > 1 {
 		remedy = SeveralInputsRemedy
 	}

@@ -305,7 +305,7 @@ func (s *Set) partitionCountRemedy(input, snapshots int) string {
 		remedy = SeveralInputsRemedy
 	}
 	return "if partitions were added to the input, " + remedy +
-		"; do not add partitions to the snapshot topic yourself, or moved keys lose their state; if there is no state yet, " + use
+		"; do not add partitions to the snapshot topic yourself, or moved keys lose their state (see PartitionCountChanged if no key moves); if there is no state yet, " + use
 }
 
 // All returns the names and IDs of the input topics, in the order of Inputs.

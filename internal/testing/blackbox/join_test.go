@@ -13,6 +13,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/sealed"
+	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
@@ -124,6 +125,8 @@ func TestJoinTieOrder(t *testing.T) {
 	}
 }
 
+var shortMergeWait = persistence.MergeWait(200 * time.Millisecond)
+
 // begin opens a transaction with one old record in the table.
 func (e joinEnv) begin(id string) *kgo.Client {
 	cl := e.Client(kgo.TransactionalID(id), kgo.TransactionTimeout(10*time.Minute))
@@ -139,7 +142,7 @@ func TestJoinPassesAbortedRecordsBeforeAnOpenTransaction(t *testing.T) {
 		e.begin("open")
 		require.NoError(t, aborted.EndTransaction(e.Ctx, kgo.TryAbort))
 		e.write(e.Input, 1, 1, time.Hour)
-		require.Equal(t, "e", e.order(e.start().Own(), 1))
+		require.Equal(t, "e", e.order(e.start(shortMergeWait).Own(), 1))
 	})
 }
 
@@ -151,7 +154,7 @@ func TestJoinPassesACompactedTail(t *testing.T) {
 		e.begin("open")
 		e.cluster.Compact()
 		e.write(e.Input, 1, 1, time.Hour)
-		require.Equal(t, "te", e.order(e.start().Own(), 2))
+		require.Equal(t, "te", e.order(e.start(shortMergeWait).Own(), 2))
 	})
 }
 
@@ -172,7 +175,7 @@ func TestJoinDoesNotPassRecordsThatWereDeletedUnread(t *testing.T) {
 		time.Sleep(time.Second) // the pending fetch ends
 
 		e.write(joinTable, 1, 1, 2*time.Hour)
-		require.NoError(t, e.cluster.DeleteRecords(joinTable, 0, 1))
+		require.NoError(t, fakekafka.DeleteRecords(e.cluster, joinTable, 0, 1))
 		e.write(e.Input, 1, 1, time.Hour)
 		time.Sleep(5 * time.Second) // the merge scans the table
 
@@ -185,7 +188,7 @@ func TestJoinDoesNotPassRecordsThatWereDeletedUnread(t *testing.T) {
 func TestJoinPassesRecordsThatWereDeletedBeforeItsStart(t *testing.T) {
 	withJoin(t, 1, func(t *testing.T, e joinEnv) {
 		e.write(joinTable, 1, 1, 2*time.Hour)
-		require.NoError(t, e.cluster.DeleteRecords(joinTable, 0, 1))
+		require.NoError(t, fakekafka.DeleteRecords(e.cluster, joinTable, 0, 1))
 		e.write(e.Input, 1, 1, time.Hour)
 		require.Equal(t, "e", e.order(e.start().Own(), 1))
 	})
@@ -197,10 +200,10 @@ func TestJoinPassesAnEmptyTailThatHasExpired(t *testing.T) {
 		aborted := e.begin("aborted")
 		open := e.begin("open")
 		require.NoError(t, aborted.EndTransaction(e.Ctx, kgo.TryAbort))
-		o := e.start(persistence.ProgressTimeout(10 * time.Second)).Own()
+		o := e.start(shortMergeWait, persistence.ProgressTimeout(10*time.Second)).Own()
 		time.Sleep(15 * time.Second) // the watchdog scans the table
 
-		require.NoError(t, e.cluster.DeleteRecords(joinTable, 0, 1))
+		require.NoError(t, fakekafka.DeleteRecords(e.cluster, joinTable, 0, 1))
 		e.write(e.Input, 1, 1, time.Hour)
 		require.Equal(t, "e", e.order(o, 1))
 

@@ -34,12 +34,12 @@ func TestHealthAndQueriesRunBesideCallsUnderTwoPartitioners(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			processTest(t, 2, func(t *testing.T, w *kit.Env) {
 				s := &keyService{Env: w}
-				first := start(w, count)
+				first := start(w, count, refuseSplits)
 				s.awaitCommits(first.Module) // it begins with both partitions
-				members := []*processor{first, start(w, count)}
+				members := []*processor{first, start(w, count, refuseSplits)}
 				s.awaitCommits(members[0].Module, members[1].Module)
-				s.sendKeys(persistence.CRC32, keys)
-				s.sendKeys(persistence.Murmur2, keys)
+				sendBy(w, persistence.CRC32, "crc", keys)
+				sendBy(w, persistence.Murmur2, "murmur", keys)
 
 				var probes sync.WaitGroup
 				for _, p := range members {
@@ -53,7 +53,7 @@ func TestHealthAndQueriesRunBesideCallsUnderTwoPartitioners(t *testing.T) {
 				probes.Wait()
 
 				for _, p := range members {
-					require.Contains(t, p.Health().SplitKeys, "partitioner")
+					require.ErrorIs(t, p.Health().Partitioner, persistence.ErrPartitioner)
 				}
 			})
 		})

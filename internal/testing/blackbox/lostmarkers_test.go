@@ -91,7 +91,10 @@ func TestFirstWriteWaitsForTheCheckOfItsPartition(t *testing.T) {
 			cluster.ControlKey(kmsg.DescribeProducers.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 				cluster.KeepControl()
 				resp := r.ResponseKind().(*kmsg.DescribeProducersResponse)
-				resp.Topics = []kmsg.DescribeProducersResponseTopic{{Topic: "out", Partitions: []kmsg.DescribeProducersResponseTopicPartition{{ErrorCode: int16(code.Load())}}}}
+				resp.Topics = []kmsg.DescribeProducersResponseTopic{
+					{Topic: "out", Partitions: []kmsg.DescribeProducersResponseTopicPartition{{ErrorCode: int16(code.Load())}}},
+					{Topic: w.State, Partitions: []kmsg.DescribeProducersResponseTopicPartition{{}}},
+				}
 				return resp, nil, true
 			})
 			o := w.StartKafka(false, quietOptions(false, kgo.MaxVersions(versions))).Own()

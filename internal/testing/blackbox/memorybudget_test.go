@@ -33,7 +33,7 @@ func startBudgetStep(w wideCluster, name, input string, isFlow bool, each func(c
 			return err
 		}})
 		require.NoError(w, err)
-		run, state = f.Run, []persistence.Option{persistence.SnapshotTopic(name + "-state"), persistence.CreateSnapshotTopic(1, nil)}
+		run, state = f.Run, []persistence.Option{persistence.SnapshotTopic(name + "-state"), persistence.CreateSnapshotTopic(1, nil), acceptSplits}
 	}
 	m, err := persistence.New(append(append(state, opts...), persistence.TransactionalIDPrefix(name), persistence.Logger(slog.New(slog.DiscardHandler)),
 		persistence.Kafka(kgo.SeedBrokers(w.Brokers...), kgo.ConsumerGroup(name), kgo.ConsumeTopics(input), w.distant(), kgo.RecordPartitioner(kgo.ManualPartitioner())))...)

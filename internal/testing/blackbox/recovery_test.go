@@ -863,7 +863,7 @@ func (h *history) step() {
 		h.compact()
 	case n < 97:
 		at := h.c.PartitionInfo(h.w.State, 0)
-		require.NoError(h.w, h.c.DeleteRecords(h.w.State, 0, at.LogStartOffset+h.rng.Int64N(1+(at.LastStableOffset-at.LogStartOffset)/2)))
+		require.NoError(h.w, fakekafka.DeleteRecords(h.c, h.w.State, 0, at.LogStartOffset+h.rng.Int64N(1+(at.LastStableOffset-at.LogStartOffset)/2)))
 	}
 }
 

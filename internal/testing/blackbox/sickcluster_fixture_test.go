@@ -228,7 +228,7 @@ func (c *sickCluster) run(run func(context.Context) error) *runningService {
 
 func (c *sickCluster) start(service copyingService, opts ...persistence.Option) *runningService {
 	all := append(c.commonOptions(), persistence.Kafka(kgo.ConsumerGroup(c.Group), kgo.ConsumeTopics(c.Input)),
-		persistence.SnapshotTopic(c.State), persistence.TransactionalIDPrefix(c.Prefix))
+		persistence.SnapshotTopic(c.State), persistence.TransactionalIDPrefix(c.Prefix), acceptSplits)
 	module, err := persistence.New(append(all, opts...)...)
 	require.NoError(c, err)
 

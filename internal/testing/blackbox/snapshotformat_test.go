@@ -130,7 +130,7 @@ func TestAServiceWithoutCollectionsKeepsFormat1(t *testing.T) {
 		s.addRefunds()
 		sales, refunds, state := format.TopicID(s.Topic("sales").ID), format.TopicID(s.Topic("refunds").ID), format.TopicID(s.Topic(s.State).ID)
 		varying := regexp.MustCompile(`;(end|own|txn|gen|since)=\w+`)
-		require.Equal(s, "persistence:1;end;own;txn;in="+sales+";snap="+state+";infrom=0;gen;since;further=refunds;ids="+refunds+";partitions=1;keys=1", varying.ReplaceAllString(s.Committed(0).Metadata, ";$1"))
+		require.Equal(s, "persistence:1;end;start=0;own;txn;in="+sales+";snap="+state+";infrom=0;gen;since;further=refunds;ids="+refunds+";partitions=1;keys=1", varying.ReplaceAllString(s.Committed(0).Metadata, ";$1"))
 		records := s.Read(s.State, 0)
 		last := records[len(records)-1]
 		require.Equal(s, "k=9", fmt.Sprintf("%s=%s", last.Key, last.Value))

@@ -104,6 +104,8 @@ func TestAnOwnerKeepsItsStateAfterAPurgeDuringAWrite(t *testing.T) {
 	})
 }
 
+var acceptDeletion = persistence.OnMismatch(persistence.SnapshotsEmptied, persistence.Accept)
+
 // The model is a map. Random prefixes of the log are deleted, but never the whole log, also while the
 // copy's fetches are blocked.
 func TestAnOwnerAgreesWithItsWritesWhateverPrefixIsDeleted(t *testing.T) {
@@ -138,7 +140,7 @@ func TestAnOwnerAgreesWithItsWritesWhateverPrefixIsDeleted(t *testing.T) {
 				w.Eventually("the copy has caught up", func() bool { return m.Module.Health().Store.Copies[0].Position >= w.End(w.State, 0) })
 				require.Equal(t, model, lookUp(w, m, o, keys...))
 				require.NoError(t, m.Stop())
-				state, _ := ownOnce(w, opts)
+				state, _ := ownOnce(w, append(opts, acceptDeletion))
 				require.Equal(t, w.Values(0), state)
 			})
 		})
@@ -197,7 +199,7 @@ func TestACopyDoesNotRefuseARecordThatTheLogHasLost(t *testing.T) {
 		require.NoError(t, m.Stop())
 
 		w.DeleteRecords(w.State, 0, unknown.Offset+1)
-		state, _ := ownOnce(w, withStore(s))
+		state, _ := ownOnce(w, withStore(s, acceptDeletion))
 		require.Equal(t, map[string]string{"a": "1"}, state)
 	})
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
@@ -97,7 +98,7 @@ func TestAStoredViewDoesNotScanAllRowsWhenSomeExpire(t *testing.T) {
 		require.NoError(f, v.Ready(f.Ctx))
 		expire := func(logStart int) (visited int64) {
 			s.visited.Store(0)
-			require.NoError(f, f.cluster.DeleteRecords(f.State, 0, int64(logStart)))
+			require.NoError(f, fakekafka.DeleteRecords(f.cluster, f.State, 0, int64(logStart)))
 			time.Sleep(3 * time.Second)
 			visited = s.visited.Load()
 			for _, i := range []int{logStart - 1, logStart} {

@@ -181,10 +181,13 @@ func TestATickReportsItsWaitForTheRecovery(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		first := startMinuteTicks(w, countRecord, writeTickState)
 		first.sleepPastNextTick(time.Second)
-		require.NoError(t, first.stop(t))
-
 		writer := w.Foreign("open", kgo.TransactionTimeout(10*time.Minute))
 		writer.BeginOn(0)
+		for range 2 { // the takeover itself would wait for the transaction unless the last commit has the log's exact end
+			first.sleepPastNextTick(time.Second)
+		}
+		require.NoError(t, first.stop(t))
+
 		p := startMinuteTicks(w, countRecord, writeTickState)
 		p.requireWaitingTick(w, "recovery", "the partition's recovery", func() { writer.End(kgo.TryAbort) })
 	})

@@ -22,6 +22,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -241,7 +242,7 @@ func (f *viewFixture) randomEvent(rng *rand.Rand, value string) {
 		f.reconnect()
 	case 2:
 		log := f.cluster.PartitionInfo(f.State, partition)
-		require.NoError(f, f.cluster.DeleteRecords(f.State, partition, log.LogStartOffset+rng.Int64N(log.HighWatermark-log.LogStartOffset+1)))
+		require.NoError(f, fakekafka.DeleteRecords(f.cluster, f.State, partition, log.LogStartOffset+rng.Int64N(log.HighWatermark-log.LogStartOffset+1)))
 	case 3:
 		require.NoError(f, f.cluster.MoveTopicPartition(f.State, partition, rng.Int32N(3)))
 	case 4:
@@ -373,7 +374,7 @@ func TestViewDetectsRecreationWithTheSameEndOffset(t *testing.T) {
 		withViewFixture(t, 1, func(f *viewFixture) {
 			f.write(0, "a", "1")
 			f.write(0, "b", "1")
-			require.NoError(f, f.cluster.DeleteRecords(f.State, 0, deleted))
+			require.NoError(f, fakekafka.DeleteRecords(f.cluster, f.State, 0, deleted))
 			v := f.start(flow.ViewConfig[int]{})
 			require.Len(f, f.synced(v), int(2-deleted))
 			f.network.All(kmsg.Fetch, kit.Hold).Await()

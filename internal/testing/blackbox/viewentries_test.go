@@ -15,6 +15,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
@@ -224,7 +225,7 @@ func TestViewShowsEntriesOnlyWithTheirKey(t *testing.T) {
 		requireEntries(1)
 		f.writeEntry(1, id, "y", "2")
 		requireEntries(2)
-		require.NoError(f, f.cluster.DeleteRecords(f.State, 0, 1))
+		require.NoError(f, fakekafka.DeleteRecords(f.cluster, f.State, 0, 1))
 		requireEntries(1)
 
 		f.writeEntry(1, id, "y", "undecodable")

@@ -15,6 +15,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/store"
 )
@@ -63,7 +64,7 @@ func TestStoredViewEqualsAViewInMemory(t *testing.T) {
 						f.Grow(f.State, 1)
 						f.reconnect()
 					case op == 1:
-						require.NoError(f, f.cluster.DeleteRecords(f.State, partition, f.cluster.PartitionInfo(f.State, partition).HighWatermark))
+						require.NoError(f, fakekafka.DeleteRecords(f.cluster, f.State, partition, f.cluster.PartitionInfo(f.State, partition).HighWatermark))
 					case op == 2:
 						require.NoError(f, v.stop())
 						v = f.startOn(v.store, table)

@@ -14,6 +14,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
+	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
@@ -77,7 +78,7 @@ func (t *lookupTable) trim() {
 		start, err := wire.ListOffset(w.Ctx, w.Admin, t.table.Topic, id, wire.LogStart, false)
 		if err == nil {
 			start = (start + w.End(t.table.Topic, id)) / 2
-			err = t.s.c.DeleteRecords(t.table.Topic, id, start)
+			err = fakekafka.DeleteRecords(t.s.c, t.table.Topic, id, start)
 		}
 		t.s.logf("  partition %d of the lookup table starts at %d: %v", id, start, err)
 	}

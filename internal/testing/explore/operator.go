@@ -10,6 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 )
 
 // Steps that delete the state.
@@ -105,7 +106,7 @@ func (s *runner) purge(step Step) {
 			}
 			l := s.logs[s.w.State][p.Partition]
 			a := action{step.Do, p.Partition, time.Now(), l.hasRecordsFrom(p.LogStartOffset), p.HighWatermark}
-			err := s.c.DeleteRecords(s.w.State, p.Partition, p.HighWatermark)
+			err := fakekafka.DeleteRecords(s.c, s.w.State, p.Partition, p.HighWatermark)
 			l.gaps, l.next = l.gaps || l.next < p.HighWatermark, p.HighWatermark
 			s.mu.Lock()
 			s.logLocked("  partition %d of the snapshots starts at %d: %v", p.Partition, p.HighWatermark, err)

@@ -14,6 +14,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
+	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
@@ -346,7 +347,7 @@ func (s *runner) deleteProcessed() {
 				at, err := s.offsets[topic].Latest(ctx, id)
 				cancel()
 				if to := min(at.Offset, s.logs[topic][id].next-1); err == nil && to > 0 {
-					err = s.c.DeleteRecords(topic, id, to)
+					err = fakekafka.DeleteRecords(s.c, topic, id, to)
 					s.logf("  partition %d of %s begins at %d: %v", id, topic, to, err)
 				}
 			}

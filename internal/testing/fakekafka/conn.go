@@ -43,6 +43,17 @@ func observe[R kmsg.Response](request kmsg.Request, see func(R)) responseHook {
 	}
 }
 
+// inOrder returns a hook that applies two hooks. Each may be nil.
+func inOrder(first, second responseHook) responseHook {
+	switch {
+	case first == nil:
+		return second
+	case second == nil:
+		return first
+	}
+	return func(frame []byte) []byte { return second(first(frame)) }
+}
+
 func newConn(inner net.Conn, l *listener) *conn {
 	return &conn{Conn: inner, listener: l, closed: make(chan struct{}), onResponse: make(map[int32]responseHook)}
 }
@@ -84,7 +95,7 @@ func (c *conn) inspect(frame []byte) {
 	key, version, correlation := kmsg.Key(header.Int16()), header.Int16(), header.Int32()
 	switch key {
 	case kmsg.Fetch, kmsg.JoinGroup, kmsg.SyncGroup, kmsg.LeaveGroup, kmsg.ConsumerGroupHeartbeat:
-	case kmsg.InitProducerID, kmsg.TxnOffsetCommit, kmsg.EndTxn, kmsg.OffsetFetch:
+	case kmsg.InitProducerID, kmsg.TxnOffsetCommit, kmsg.EndTxn, kmsg.OffsetFetch, kmsg.ListOffsets, kmsg.DeleteRecords:
 	default:
 		return
 	}
@@ -108,7 +119,7 @@ func (c *conn) inspect(frame []byte) {
 // hookFor takes a request that has only its version, and its encoded body. It returns nil if the response needs no attention.
 func (c *conn) hookFor(request kmsg.Request, body []byte) responseHook {
 	if fetch, ok := request.(*kmsg.FetchRequest); ok {
-		return takeOverFetchLimit(fetch, body)
+		return inOrder(c.listener.starts.watchFetch(fetch, body), takeOverFetchLimit(fetch, body))
 	}
 	if request.ReadFrom(body) != nil {
 		return nil // kfake closes the connection
@@ -126,6 +137,11 @@ func (c *conn) hookFor(request kmsg.Request, body []byte) responseHook {
 		return offsets.watchCommit(r)
 	case *kmsg.EndTxnRequest:
 		return offsets.watchEnd(r)
+	case *kmsg.ListOffsetsRequest:
+		return c.listener.starts.watchList(r)
+	case *kmsg.DeleteRecordsRequest:
+		c.listener.starts.watchDeletion(r)
+		return nil
 	case *kmsg.OffsetFetchRequest:
 		return offsets.watchFetch(r, func(r kmsg.Request) kmsg.Response { return groups.sendTo(c.listener.Addr().String(), r) })
 	}

@@ -7,6 +7,7 @@
 //	offsets.go       reports a pending offset only for its own partition
 //	fetch.go         keeps aborted records hidden in a full fetch response
 //	compaction.go    keeps the log cleaner away from open transactions
+//	logstart.go      keeps the log cleaner from raising a log's start
 //	abortmarkers.go  finds and restores the abort markers that the log cleaner has removed
 //
 // The corrections do not apply to TLS connections. Those in groups.go and offsets.go that send requests of their own have
@@ -25,8 +26,7 @@ import (
 // New starts a cluster that listens on loopback. The caller must close it.
 // opts must not include kfake.ListenFn, which would remove the corrections.
 func New(opts ...kfake.Opt) (*kfake.Cluster, error) {
-	loopback := listenWith(net.Listen, new(net.Dialer).DialContext)
-	return kfake.NewCluster(append([]kfake.Opt{loopback}, opts...)...)
+	return start(net.Listen, new(net.Dialer).DialContext, opts)
 }
 
 // Must is like [New], but panics on error.
@@ -50,26 +50,33 @@ func NewVirtual(brokers int, opts ...kfake.Opt) (*kfake.Cluster, DialFunc, error
 	}
 
 	network := new(kfake.VirtualNetwork)
-	own := []kfake.Opt{kfake.Ports(ports...), listenWith(network.Listen, network.DialContext)}
-	cluster, err := kfake.NewCluster(slices.Concat(opts, own)...)
+	cluster, err := start(network.Listen, network.DialContext, append(slices.Clip(opts), kfake.Ports(ports...)))
 	return cluster, network.DialContext, err
 }
 
 // DialFunc opens a connection, like the argument of kgo.Dialer.
 type DialFunc = func(ctx context.Context, network, address string) (net.Conn, error)
 
-func listenWith(listen func(network, address string) (net.Listener, error), dial DialFunc) kfake.Opt {
+func start(listen func(network, address string) (net.Listener, error), dial DialFunc, opts []kfake.Opt) (*kfake.Cluster, error) {
 	groups := newGroups(dial)
 	offsets := newPendingOffsets()
-	return kfake.ListenFn(func(network, address string) (net.Listener, error) {
+	starts := newLogStarts()
+	corrected := kfake.ListenFn(func(network, address string) (net.Listener, error) {
 		inner, err := listen(network, address)
 		if err != nil {
 			return nil, err
 		}
 
 		groups.addBroker(inner.Addr().String())
-		return &listener{Listener: inner, groups: groups, offsets: offsets, open: make(map[*conn]struct{})}, nil
+		starts.addBrokers(1)
+		return &listener{Listener: inner, groups: groups, offsets: offsets, starts: starts, open: make(map[*conn]struct{})}, nil
 	})
+
+	cluster, err := kfake.NewCluster(append([]kfake.Opt{corrected}, opts...)...)
+	if err == nil {
+		starts.open(cluster)
+	}
+	return cluster, err
 }
 
 // listener accepts the connections of one broker.
@@ -77,6 +84,7 @@ type listener struct {
 	net.Listener
 	groups    *groups
 	offsets   *pendingOffsets
+	starts    *logStarts
 	closeOnce sync.Once
 
 	mu   sync.Mutex
@@ -111,6 +119,7 @@ func (l *listener) Close() (err error) {
 	// kfake closes a listener twice, and a new broker may have taken the address in between.
 	l.closeOnce.Do(func() {
 		l.groups.removeBroker(l.Addr().String())
+		l.starts.addBrokers(-1)
 		err = l.Listener.Close()
 	})
 

@@ -170,6 +170,7 @@ func (env *Env) Options(kafka []kgo.Opt, more ...persistence.Option) []persisten
 		persistence.Kafka(append(all, kafka...)...),
 		persistence.SnapshotTopic(env.State),
 		persistence.TransactionalIDPrefix(env.Prefix),
+		persistence.OnMismatch(persistence.SplitKey, persistence.Accept), // many tests send the same keys to each partition
 		persistence.CommitInterval(50 * time.Millisecond),
 		persistence.RecoveryMaxBytes(12 << 20), // fetches of 4 MiB: see PutLarge
 		persistence.Logger(slog.New(slog.NewTextHandler(logWriter{env.TB}, &slog.HandlerOptions{Level: slog.LevelDebug}))),

@@ -10,8 +10,6 @@ import (
 	"strings"
 
 	"github.com/stretchr/testify/require"
-	"github.com/twmb/franz-go/pkg/kadm"
-	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/format"
@@ -19,22 +17,17 @@ import (
 
 // comparedPart says how much of a partition compare has already seen.
 type comparedPart struct {
-	records   int
-	outputs   int
-	mayRepeat []*effect // since the last offset reset: the records of the reset inputs that follow the partition's last snapshot
+	records int
+	outputs int
 
 	// These fields replace the others in a history with ticks or named states.
 	covered []int64 // by input, an offset up to which the snapshots cover the records
-	resets  []reset
+	resets  []int   // for each loss of offsets, the ID of the first call after it
 }
 
 // fetchCommitted returns a function that reports whether a record is below the group's current offset.
 func (r *run) fetchCommitted() func(*script) bool {
-	offsets, err := kadm.NewClient(r.env.Admin).FetchOffsets(r.env.Ctx, r.env.Group)
-	if !errors.Is(err, kerr.GroupIDNotFound) { // the first member may not have joined yet
-		require.NoError(r.env, err)
-	}
-
+	offsets := r.fetchCommits()
 	return func(s *script) bool {
 		committed, isFound := offsets.Lookup(r.topics[s.input], s.partition)
 		return isFound && s.offset < committed.At
@@ -84,13 +77,9 @@ func (r *run) comparePartition(partition int32, isCommitted func(*script) bool, 
 		want = append(want, e.outputs...)
 	}
 
-	var added []output
+	var got []output
 	for _, o := range outputs[part.outputs:] {
-		added = append(added, o.output)
-	}
-	got := withoutRepeats(added, part.mayRepeat)
-	if len(got) < len(added) {
-		r.note(repeatedOutputs)
+		got = append(got, o.output)
 	}
 	*part = comparedPart{records: len(scripts), outputs: len(outputs)}
 
@@ -130,8 +119,8 @@ func (r *run) compareJournal(partition int32, isCommitted func(*script) bool, st
 	j.allowSilence(calls)
 	for _, c := range calls {
 		for _, reset := range part.resets {
-			if reset.nextCall == c.id {
-				j.addReset(reset.input)
+			if reset == c.id {
+				j.addReset()
 			}
 		}
 		if c.script.partition != partition {
@@ -167,18 +156,11 @@ func (r *run) compareValues() error {
 	}
 
 	j := newValueJournal(r.History, r.scripts, r.note)
-	resets := make([][]reset, r.partitions) // those that the journal has yet to take
 	for partition := range r.compared {
 		r.compared[partition].covered = j.covered[partition]
-		resets[partition] = r.compared[partition].resets
 	}
 
 	for _, c := range committed {
-		partition := c.script.partition
-		for len(resets[partition]) > 0 && resets[partition][0].nextCall <= c.id {
-			j.addReset(partition, resets[partition][0].input)
-			resets[partition] = resets[partition][1:]
-		}
 		if err := j.add(c, byCall[c.id]); err != nil {
 			return fmt.Errorf("key %q differs from the plain loop: %v: %w", c.script.key, c, err)
 		}

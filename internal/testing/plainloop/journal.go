@@ -30,8 +30,7 @@ type journal struct {
 
 	states   map[string]string
 	progress map[*script]*progress
-	reached  []int64 // by input, the offset after the last record with a committed call
-	covered  []int64 // the value of reached after the last call that has written a state
+	covered  []int64 // by input, the offset after the last record with a committed call
 }
 
 // progress is what is known of a record.
@@ -39,7 +38,6 @@ type progress struct {
 	mayBeSilent bool // it has a silent call under ProcessAtomically, whose turn is unknown
 	wasSilent   bool // it needs no further call, but may get one after a crash
 	isClosed    bool // it must get no further call that writes
-	mayRepeat   bool // an offset reset makes an exception to isClosed
 }
 
 func newJournal(f features, records []*script, note func(situation)) *journal {
@@ -49,7 +47,6 @@ func newJournal(f features, records []*script, note func(situation)) *journal {
 		records:  records,
 		states:   make(map[string]string),
 		progress: make(map[*script]*progress),
-		reached:  make([]int64, f.inputs),
 		covered:  make([]int64, f.inputs),
 	}
 	for _, s := range records {
@@ -100,9 +97,6 @@ func (j *journal) add(c call, committed []output) error {
 	}
 
 	e.applyTo(j.states)
-	if len(e.writes) > 0 {
-		copy(j.covered, j.reached)
-	}
 	return err
 }
 
@@ -140,11 +134,8 @@ func (j *journal) addUncommitted(c call) {
 func (j *journal) addRecord(c call) error {
 	s := c.script
 	p := j.progress[s]
-	if p.isClosed && !p.mayRepeat {
-		return errors.New("the record commits twice, or after a call that must follow it")
-	}
 	if p.isClosed {
-		j.note(repeatedOutputs)
+		return errors.New("the record commits twice, or after a call that must follow it")
 	}
 
 	earlier := j.selectRecords(func(other *script) bool { return other.id < s.id && j.arePolledInOrder(other, s) })
@@ -158,7 +149,7 @@ func (j *journal) addRecord(c call) error {
 	for _, done := range append(earlier, s) {
 		*j.progress[done] = progress{isClosed: true}
 	}
-	j.reached[s.input] = s.offset + 1
+	j.covered[s.input] = s.offset + 1
 	return nil
 }
 
@@ -179,15 +170,8 @@ func (j *journal) firstUndone(records []*script) *script {
 	return nil
 }
 
-// addReset lets the records of an input repeat, unless a snapshot covers them.
-func (j *journal) addReset(input int) {
-	for _, s := range j.records {
-		if s.input == input && s.offset >= j.covered[input] {
-			j.progress[s].mayRepeat = true
-		}
-	}
-	j.reached[input] = j.covered[input]
-
+// addReset takes a loss of offsets, which lets no call commit again.
+func (j *journal) addReset() {
 	// The partition's time begins again. But the snapshots may resume it between two ticks of one time, of which the first has run.
 	j.rules = &tickRules{journal: j, finished: j.rules.finished}
 }

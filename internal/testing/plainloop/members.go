@@ -142,6 +142,9 @@ func (r *run) options(m *member) []persistence.Option {
 		persistence.RevokeTimeout(revokeTimeout),
 		persistence.TransactionTimeout(10*time.Second),
 		persistence.CommitInterval(faketest.Pick(r.random, 50*time.Millisecond, 2*time.Second)))
+	if r.hasNamedStates { // otherwise each partition has the same keys
+		opts = append(opts, persistence.OnMismatch(persistence.SplitKey, persistence.Fail))
+	}
 	if m.store != nil {
 		opts = append(opts, persistence.LocalStore(m.store))
 	}

@@ -131,26 +131,14 @@ func (e *effect) deadLetter(cause string) error {
 
 func (*effect) pause(time.Duration) {}
 
-// coveredBySnapshots returns the number of effects up to and including the last one that writes a state.
+// coveredBySnapshots returns the number of effects up to and including the last one that writes a state or an output.
 func coveredBySnapshots(effects []*effect) int {
 	for i, e := range slices.Backward(effects) {
-		if len(e.writes) > 0 {
+		if len(e.writes) > 0 || len(e.outputs) > 0 {
 			return i + 1
 		}
 	}
 	return 0
-}
-
-// withoutRepeats removes from the start of got the outputs that an offset reset has repeated. Each of the effects may repeat
-// once, as a whole and in order.
-func withoutRepeats(got []output, mayRepeat []*effect) []output {
-	for _, e := range mayRepeat {
-		n := len(e.outputs)
-		if n <= len(got) && slices.Equal(got[:n], e.outputs) {
-			got = got[n:]
-		}
-	}
-	return got
 }
 
 // compareOutputs returns an error that describes the first difference.

@@ -20,7 +20,7 @@ var (
 
 // A seed does not fix the scheduling of goroutines, so use -count to repeat a failure.
 func TestBothLoopsEqualAPlainLoop(t *testing.T) {
-	wanted := []situation{repeatedCall, mixedGroup, repeatedOutputs, silentTick, simultaneousTicks, resumedSweep, ticklessOwner, largeCount}
+	wanted := []situation{repeatedCall, mixedGroup, expiredOffsets, lostCommits, silentTick, simultaneousTicks, resumedSweep, ticklessOwner, largeCount}
 	for _, s := range []situation{unknownOutcome, resetBelowStates, hiddenVersion} {
 		wanted = append(wanted, s.under(sequential), s.under(atomically))
 	}
@@ -28,7 +28,7 @@ func TestBothLoopsEqualAPlainLoop(t *testing.T) {
 }
 
 func TestNamedStatesEqualAPlainLoopForEachKey(t *testing.T) {
-	wanted := []situation{mixedGroup, repeatedOutputs, expiryAtRecord, recordInTime, renewedValue, earlierDeadline}
+	wanted := []situation{mixedGroup, expiredOffsets, lostCommits, expiryAtRecord, recordInTime, renewedValue, earlierDeadline}
 	for _, s := range []situation{unknownOutcome, resetBelowStates} {
 		wanted = append(wanted, s.under(sequential), s.under(atomically))
 	}

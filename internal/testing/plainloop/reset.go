@@ -1,28 +1,37 @@
 package plainloop
 
 import (
-	"slices"
+	"errors"
+	"strings"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
 
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
-// reset is an offset reset of one input of a partition.
-type reset struct {
-	input    int
-	nextCall int // the ID of the first call after it
-}
-
-// playReset ends all members while records arrive, resets the offsets, and lets a new member catch up.
+// playReset ends all members while records arrive, resets or loses their offsets, and lets a new member catch up.
 func (r *run) playReset() {
+	earlier := r.fetchCommits()
 	r.produceLive()
 	r.crashOrStopAll()
 
 	r.compare()
-	isBelowStates := r.resetOffsets()
+	for partition := range r.compared {
+		r.compared[partition].resets = append(r.compared[partition].resets, len(r.copyCalls()))
+	}
+
+	isBelowStates := false
+	switch r.random.IntN(4) {
+	case 0:
+		r.expireOffsets()
+	case 1:
+		r.loseCommits(earlier)
+	default:
+		isBelowStates = r.resetOffsets()
+	}
 	r.produceRandom(r.random.IntN(4))
 	r.start()
 	if isBelowStates {
@@ -52,8 +61,35 @@ func (r *run) awaitEmptyGroup() {
 	}
 }
 
+// fetchCommits returns the group's offsets with their metadata.
+func (r *run) fetchCommits() kadm.Offsets {
+	fetched, err := kadm.NewClient(r.env.Admin).FetchOffsets(r.env.Ctx, r.env.Group)
+	if !errors.Is(err, kerr.GroupIDNotFound) { // the first member may not have joined yet
+		require.NoError(r.env, err)
+	}
+	return fetched.Offsets()
+}
+
+func (r *run) expireOffsets() {
+	if len(r.fetchCommits()) > 0 {
+		r.logf("deleting the group")
+		r.env.DeleteGroup()
+		r.note(expiredOffsets)
+	}
+}
+
+// loseCommits puts earlier commits back, as if Kafka had committed the records of the later transactions without their offsets.
+func (r *run) loseCommits(earlier kadm.Offsets) {
+	if len(earlier) > 0 {
+		r.logf("losing the commits after %v", earlier)
+		require.NoError(r.env, kadm.NewClient(r.env.Admin).CommitAllOffsets(r.env.Ctx, r.env.Group, earlier))
+		r.note(lostCommits)
+	}
+}
+
 // resetOffsets moves some inputs of each partition back, as an operator's tool does. It follows compare.
 func (r *run) resetOffsets() (isBelowStates bool) {
+	current := r.fetchCommits()
 	var offsets kadm.Offsets
 	for partition := range r.partitions {
 		part := &r.compared[partition]
@@ -61,7 +97,6 @@ func (r *run) resetOffsets() (isBelowStates bool) {
 		_, effects := plainLoop(scripts)
 		covered := coveredBySnapshots(effects)
 
-		isReset := make([]bool, r.inputs)
 		for input, topic := range r.topics {
 			if r.random.IntN(4) == 0 {
 				continue
@@ -74,13 +109,13 @@ func (r *run) resetOffsets() (isBelowStates bool) {
 
 			offset := r.random.Int64N(highest + 1)
 			r.logf("resetting input %d of partition %d to offset %d", input, partition, offset)
-			offsets.AddOffset(topic, partition, offset, -1)
-			isReset[input] = true
-			part.resets = append(part.resets, reset{input: input, nextCall: len(r.copyCalls())})
+			reset := kadm.Offset{Topic: topic, Partition: partition, At: offset, LeaderEpoch: -1}
+			if last, _ := current.Lookup(topic, partition); r.random.IntN(2) == 0 && strings.Contains(last.Metadata, ";offset=") {
+				reset.Metadata = last.Metadata // as a program does that changes what it has fetched
+			}
+			offsets.Add(reset)
 			isBelowStates = isBelowStates || offset < highest
 		}
-
-		part.mayRepeat = slices.DeleteFunc(effects[covered:], func(e *effect) bool { return !isReset[e.script.input] })
 	}
 
 	if len(offsets) > 0 {

@@ -33,9 +33,10 @@ const (
 type situation string
 
 const (
-	repeatedCall    situation = "a call that is repeated because its reads are outdated"
-	mixedGroup      situation = "members of both loops that own partitions while records arrive"
-	repeatedOutputs situation = "outputs that repeat after an offset reset"
+	repeatedCall   situation = "a call that is repeated because its reads are outdated"
+	mixedGroup     situation = "members of both loops that own partitions while records arrive"
+	expiredOffsets situation = "offsets that have expired"
+	lostCommits    situation = "commits that are lost although their records have committed"
 
 	// These situations are noted for each loop.
 	unknownOutcome   situation = "a lost EndTxn request or response"

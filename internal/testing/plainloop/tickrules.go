@@ -197,7 +197,7 @@ func (k *tickRules) addRecord(c call) error {
 
 	holdsUpInput := func(other *script) bool {
 		p := j.progress[other]
-		return j.inputs > 1 && other.skew == farFuture && (!p.isClosed || p.mayRepeat)
+		return j.inputs > 1 && other.skew == farFuture && !p.isClosed
 	}
 	if mayBeIgnored := s.skew > 0 || slices.ContainsFunc(j.records, holdsUpInput); mayBeIgnored {
 		return k.checkResumed()

@@ -27,30 +27,22 @@ type valueJournal struct {
 	note    func(situation)
 	records []*script // in the order of their IDs
 
-	values      map[slot]storedValue
-	lastExpiry  map[string]int64 // by key, the deadline of the last call if that was an expiry
-	isDone      map[*script]bool
-	mayRepeat   map[*script]bool // an offset reset allows one more call
-	isRefetched map[*script]bool // after an offset reset, it may be in the merge again
-
-	// These fields have an offset for each partition and input.
-	reached [][]int64 // after the last record with a committed call
-	covered [][]int64 // the value of reached after the last call that has written a value
+	values     map[slot]storedValue
+	lastExpiry map[string]int64 // by key, the deadline of the last call if that was an expiry
+	isDone     map[*script]bool
+	covered    [][]int64 // by partition and input, the offset after the last record with a committed call
 }
 
 func newValueJournal(h History, records []*script, note func(situation)) *valueJournal {
 	j := &valueJournal{
-		seed:        h.seed,
-		note:        note,
-		records:     records,
-		values:      make(map[slot]storedValue),
-		lastExpiry:  make(map[string]int64),
-		isDone:      make(map[*script]bool),
-		mayRepeat:   make(map[*script]bool),
-		isRefetched: make(map[*script]bool),
+		seed:       h.seed,
+		note:       note,
+		records:    records,
+		values:     make(map[slot]storedValue),
+		lastExpiry: make(map[string]int64),
+		isDone:     make(map[*script]bool),
 	}
 	for range h.partitions {
-		j.reached = append(j.reached, make([]int64, h.inputs))
 		j.covered = append(j.covered, make([]int64, h.inputs))
 	}
 	return j
@@ -78,19 +70,13 @@ func (j *valueJournal) add(c call, committed []output) error {
 	}
 
 	j.values = e.after
-	if e.hasWritten {
-		copy(j.covered[s.partition], j.reached[s.partition])
-	}
 	return compareOutputs(committed, e.outputs)
 }
 
 func (j *valueJournal) addRecord(c call) error {
 	s := c.script
-	switch {
-	case j.isDone[s] && !j.mayRepeat[s]:
+	if j.isDone[s] {
 		return errors.New("the record commits twice")
-	case j.isDone[s]:
-		j.note(repeatedOutputs)
 	}
 	if earlier := j.firstBefore(s); earlier != nil {
 		return fmt.Errorf("the record has overtaken record %d", earlier.id)
@@ -112,8 +98,7 @@ func (j *valueJournal) addRecord(c call) error {
 
 	delete(j.lastExpiry, s.key)
 	j.isDone[s] = true
-	j.mayRepeat[s] = false
-	j.reached[s.partition][s.input] = s.offset + 1
+	j.covered[s.partition][s.input] = s.offset + 1
 	return nil
 }
 
@@ -156,7 +141,7 @@ func (j *valueJournal) checkNoneDue(key string, t int64) error {
 // findTrigger returns a record that can be the next one of an expiry's key, and has reached the deadline. It returns nil if there is none.
 func (j *valueJournal) findTrigger(c call) *script {
 	return j.findRecord(func(s *script) bool {
-		isWaiting := s.key == c.script.key && s.sentAt() <= c.began && (!j.isDone[s] || j.mayRepeat[s])
+		isWaiting := s.key == c.script.key && s.sentAt() <= c.began && !j.isDone[s]
 		isValid := s.timestamp <= c.began+maxTimestampLead.Milliseconds()
 		return isWaiting && isValid && s.timestamp >= c.script.timestamp && j.firstBefore(s) == nil
 	})
@@ -174,7 +159,7 @@ func (j *valueJournal) firstBefore(s *script) *script {
 func (j *valueJournal) mayBeMergedBefore(s, earlier *script) bool {
 	holdsUpEarlier := func(other *script) bool {
 		isAhead := other.partition == earlier.partition && other.input == earlier.input && other.id <= earlier.id
-		return isAhead && other.timestamp >= s.timestamp && (!j.isDone[other] || j.isRefetched[other])
+		return isAhead && other.timestamp >= s.timestamp && !j.isDone[other]
 	}
 	return s.input != earlier.input && j.findRecord(holdsUpEarlier) != nil
 }
@@ -185,18 +170,6 @@ func (j *valueJournal) findRecord(matches func(*script) bool) *script {
 		return j.records[i]
 	}
 	return nil
-}
-
-// addReset lets the records of an input repeat, unless a snapshot covers them.
-func (j *valueJournal) addReset(partition int32, input int) {
-	covered := j.covered[partition][input]
-	for _, s := range j.records {
-		if s.partition == partition && s.input == input && s.offset >= covered && j.isDone[s] {
-			j.mayRepeat[s] = true
-			j.isRefetched[s] = true
-		}
-	}
-	j.reached[partition][input] = covered
 }
 
 // finish compares the journal with the group's offsets and the stored values.

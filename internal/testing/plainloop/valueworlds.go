@@ -95,7 +95,6 @@ type valueEffect struct {
 	script        *script
 	before, after map[slot]storedValue
 	outputs       []output
-	hasWritten    bool
 }
 
 func newValueEffect(s *script, before map[slot]storedValue) *valueEffect {
@@ -112,13 +111,11 @@ func (e *valueEffect) put(s slot, v value) error { return e.putUntil(s, v, e.aft
 
 func (e *valueEffect) putUntil(s slot, v value, deadline int64) error {
 	e.after[s] = storedValue{v, deadline}
-	e.hasWritten = true
 	return nil
 }
 
 func (e *valueEffect) remove(s slot) error {
 	delete(e.after, s)
-	e.hasWritten = true
 	return nil
 }
 
@@ -129,7 +126,6 @@ func (e *valueEffect) emit(key, value string) error {
 
 func (e *valueEffect) deadLetter(cause string) error {
 	e.after = maps.Clone(e.before)
-	e.hasWritten = false
 	e.outputs = []output{deadLetterOf(e.script, cause)}
 	return nil
 }

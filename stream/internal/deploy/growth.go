@@ -8,9 +8,11 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/repeats"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/definition"
+	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/stream/internal/deploy/admin"
 )
 
@@ -35,6 +37,7 @@ type GrowthWatcher struct {
 	deployment *Deployment
 	step       definition.Step
 	onGrowth   func()
+	counter    wire.PartitionCounter
 	latency    atomic.Int64 // of the last count, in nanoseconds
 
 	mu         sync.Mutex
@@ -72,8 +75,8 @@ func (f *GrowthWatcher) Count(ctx context.Context) (int, error) {
 // tryCount returns the source's partition count if the step is ready for it. Otherwise it starts to grow the state topic, and fails.
 func (f *GrowthWatcher) tryCount(ctx context.Context) (int32, error) {
 	source := f.step.SourceTopic()
-	partitions, _, err := admin.Topics(ctx, f.deployment.client, f.step.InputTopics()...)
-	if err != nil {
+	partitions, err := f.counter.Count(ctx, f.deployment.client, wire.AnyBroker, f.step.InputTopics())
+	if err != nil && !errdefs.IsUnknownTopic(err) { // the step's consumer reports a deleted topic
 		return 0, fmt.Errorf("%w: %w", errLookup, err)
 	}
 

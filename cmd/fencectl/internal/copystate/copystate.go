@@ -74,6 +74,9 @@ func (p *Plan) Execute(ctx context.Context, w *fence.Writer) error {
 			return fmt.Errorf("partition %d of %s has received records during the copy: stop the mirror or service that writes them", part.id, p.old.Snapshots)
 		}
 	}
+	if err := p.checkNoLateRecords(ctx); err != nil {
+		return err
+	}
 
 	err := w.Transact(ctx, 0, func(txn *producer.Producer) error { return p.release(ctx, w, txn) })
 	if errors.Is(err, errReleased) {

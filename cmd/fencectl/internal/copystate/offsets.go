@@ -180,7 +180,7 @@ func (p *Plan) choosePosition(ctx context.Context, part *partition, input int) (
 	if event != nil {
 		in.EventTime = event.Timestamp.UTC()
 	}
-	if err != nil || p.stays[input] {
+	if isExact := p.stays[input] || p.backlogEnds != nil; err != nil || isExact {
 		return in, err
 	}
 

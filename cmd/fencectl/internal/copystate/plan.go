@@ -55,7 +55,8 @@ type Plan struct {
 	// IsMirrored is set if the old snapshots were written for other topics than the old inputs, as on a mirror.
 	IsMirrored bool
 
-	hasBacklogCopy bool // the new input begins with the records that fencectl repartition has copied
+	hasBacklogCopy bool    // the new input begins with the records that fencectl repartition has copied
+	backlogEnds    []int64 // where that copy has ended in each old partition; nil if the locks do not say
 
 	cfg        Config
 	old, new   side
@@ -105,7 +106,8 @@ func NewPlan(ctx context.Context, cfg Config) (*Plan, error) {
 	p.openBacklogLocks()
 
 	steps := []func(context.Context) error{
-		p.checkService, p.checkOldNames, p.checkTopics, p.checkNewSettings, p.checkCommits, p.checkFinished, p.scanOld, p.checkLinks, p.scanNew, p.chooseOffsets,
+		p.checkService, p.checkOldNames, p.checkTopics, p.checkNewSettings, p.checkCommits, p.checkNoLateRecords, p.checkFinished,
+		p.scanOld, p.checkLinks, p.scanNew, p.chooseOffsets,
 	}
 	for _, step := range steps {
 		if err := step(ctx); err != nil {
@@ -148,6 +150,9 @@ func (p *Plan) openBacklogLocks() {
 
 	for id, metadata := range unlocked {
 		p.old.commits[id][0].Metadata = metadata
+		if lock, _ := format.ParseMetadata(metadata); lock.HasBacklogEnd {
+			p.backlogEnds = append(p.backlogEnds, lock.BacklogEnd)
+		}
 	}
 	if len(unlocked) == 0 {
 		return
@@ -159,6 +164,21 @@ func (p *Plan) openBacklogLocks() {
 	if len(p.new.inputs[0].Partitions) == first.Partitions {
 		p.old.snapshots = cluster.FirstPartitions(p.old.snapshots, int32(first.Partitions))
 	}
+}
+
+// checkNoLateRecords refuses an old input that has received records since the copy of its backlog. Markers and aborted records do not count.
+func (p *Plan) checkNoLateRecords(ctx context.Context) error {
+	for id, end := range p.backlogEnds {
+		late, err := firstRecord(ctx, p.old.Client, p.old.inputs[0], int32(id), end)
+		if err != nil {
+			return err
+		}
+		if late != nil {
+			return refuse("partition %d of %s has received records from offset %d on since its backlog was copied, and they would be lost: stop their producer, "+
+				"and repeat fencectl repartition --to-input with a new, empty topic", id, p.old.Inputs[0], late.Offset)
+		}
+	}
+	return nil
 }
 
 // checkService refuses a service whose commits rule out a copy.
@@ -373,7 +393,7 @@ func (p *Plan) scanPartition(ctx context.Context, part *partition) error {
 	var last, lastCheckpoint *kgo.Record
 	err := p.old.Client.ReadStableSnapshots(ctx, p.old.snapshots, part.id, func(id format.Identity, r *kgo.Record) error {
 		switch {
-		case format.BelongsToPartition(r.Key):
+		case format.BelongsToPartition(r.Key) && id.Kind != format.KindSnapshot: // a checkpoint record has no kind
 			return Refusal{commitfields.ErrCopyOfJob}
 		case r.Value == nil && strings.HasPrefix(id.Key, format.RekeyLanePrefix):
 			return Refusal{commitfields.ErrCopyOfChain}

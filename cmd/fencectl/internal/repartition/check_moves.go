@@ -39,6 +39,9 @@ func (p *Plan) scanSnapshots(ctx context.Context, partition int32) (factsByKey, 
 		if format.IsRebuild(r.Headers) {
 			clear(input.sharedKeys) // a rebuild writes no tombstone for a state that is already deleted
 		}
+		if format.IsCheckpoint(r) {
+			return nil
+		}
 		if r.Value == nil {
 			delete(liveInAdded, string(r.Key))
 		} else if int(partition) >= p.From {

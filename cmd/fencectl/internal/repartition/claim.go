@@ -46,7 +46,10 @@ func (m *Mover) metadata(c *claim, inherited format.Metadata, transaction string
 
 func (m *Mover) lockMetadata(c *claim) string {
 	meta := m.metadata(c, c.beforeMove, "1")
-	meta.BacklogIn = m.backlogIn
+	if m.backlogIn != "" {
+		meta.BacklogIn = m.backlogIn
+		meta.BacklogEnd, meta.HasBacklogEnd = m.plan.partitions[c.partition].end, true
+	}
 
 	// A drain for a mismatch does not commit for the old partitions, so their owners read the checked ends from this lock.
 	isFirstAdded := int(c.partition) == m.plan.From

@@ -28,6 +28,9 @@ func (p *Plan) checkConsistency(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+		if found.HasLostCommit {
+			p.addProblem("the commit of partition %d of %s is behind the service's last transaction; start the service once, which repairs that", id, p.cfg.Input)
+		}
 		for _, f := range found.Findings {
 			if f.Mismatch == reconcile.PartitionCountChanged { // the move resolves it
 				isBlocked = p.From < len(p.partitions)

@@ -208,6 +208,9 @@ func (p *partition) readInput(ctx context.Context, described definition.Input) (
 // lost events or lost state from that takeover.
 func (p *partition) checkConsistency(ctx context.Context) error {
 	found, err := p.Inspect(ctx, p.step, p.inputs[0].topic.Topic, p.id)
+	if found.HasLostCommit {
+		return errors.New("the group's commit is behind the step's last transaction; start the job, and stop it once it is ready")
+	}
 	if err != nil || len(found.Findings) == 0 {
 		return err
 	}

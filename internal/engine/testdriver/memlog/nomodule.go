@@ -83,5 +83,6 @@ func (noModule) ReportBacklog(ownerctx.Backlog)                      {}
 func (noModule) PastUntil() time.Time                                { return time.Time{} }
 func (noModule) HandlerAllowance() time.Duration                     { return 0 }
 func (noModule) Failing() *failing.Tracker                           { return nil }
+func (noModule) CheckSession() error                                 { return nil }
 func (noModule) Keys() *placement.Keys                               { return nil }
 func (noModule) Meter() *consumer.Meter                              { return nil }

@@ -38,6 +38,7 @@ type Result struct {
 	reconcile.Agreement                      // of the primary input
 	Findings            []reconcile.Finding  // of all inputs; empty if the partition is consistent
 	Scan                snapshotlog.Progress // counts the records of collections too
+	HasLostCommit       bool                 // see reconcile.Plan; the next takeover repairs that, unless a command has committed first
 }
 
 // Inspect checks the given partitions, or else all, one at a time, and reads all their snapshots. With an error, it returns the
@@ -137,7 +138,16 @@ func (s Service) inspectPartition(ctx context.Context, in kadm.TopicDetail, snap
 	if err != nil {
 		return Result{}, err
 	}
-	return Result{facts.Agreement(), findings, r.Info}, nil
+
+	// A running service commits during the scan.
+	if plan.HasLostCommit {
+		current, err := wire.StableOffset(ctx, s.Client, s.Group, input, partition)
+		if err != nil {
+			return Result{}, err
+		}
+		plan.HasLostCommit = current == facts.Committed
+	}
+	return Result{facts.Agreement(), findings, r.Info, plan.HasLostCommit}, nil
 }
 
 const scanFetchBytes = 10 << 20

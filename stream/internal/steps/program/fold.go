@@ -174,7 +174,9 @@ func ReadEvents(s *graph.Step, readers map[string]untyped.Reader, fold EventFold
 			return flow.ErrNoKey
 		}
 		if trustsSourcePartitions && !a.Redriven {
-			k.CheckPartition(record)
+			if err := k.CheckPartition(ctx, record); err != nil {
+				return err
+			}
 		}
 		if warnsOfDelay && a.IsDelayed() && !a.Redriven {
 			warnOnce.Do(func() { warnOfDelayedEvent(ctx, s, record, a) })

@@ -28,7 +28,7 @@ func watchSplitKeys(s *graph.Step, fold RecordFold) RecordFold {
 		// A sample is only evidence, so it is logged.
 		return func(ctx context.Context, k *call.Key, record *kgo.Record, a eventtime.Arrival) error {
 			if record.Key != nil {
-				k.CheckPartition(record)
+				k.NotePartition(record)
 			}
 			return fold(ctx, k, record, a)
 		}

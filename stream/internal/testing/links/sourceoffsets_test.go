@@ -80,7 +80,7 @@ func TestASourceRepeatsNothingIfItsLastOffsetCommitIsLost(t *testing.T) {
 				require.NoError(s, s.Kadm.CommitAllOffsets(s.Ctx, sourceGroup, earlier))
 				process("c", 3)
 
-				require.Contains(s, s.Logged(), "resuming from the position record")
+				require.Contains(s, s.Logged(), "resuming after that transaction")
 			})
 		})
 	}

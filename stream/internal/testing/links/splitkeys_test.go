@@ -27,6 +27,8 @@ func sendUsers(s *streamtest.Cluster, partitioner func(key []byte, n int) int) {
 	}
 }
 
+var acceptSplits = persistence.OnMismatch(persistence.SplitKey, persistence.Accept)
+
 func TestSplitKeyIsNamedAndByJoinsIt(t *testing.T) {
 	send := func(s *streamtest.Cluster) {
 		s.Send("visits", 0, 0, "a")
@@ -34,7 +36,7 @@ func TestSplitKeyIsNamedAndByJoinsIt(t *testing.T) {
 	}
 	streamtest.Run(t, 3, func(s *streamtest.Cluster) {
 		send(s)
-		s.RunBoundedCount(stream.ByRecordKey)
+		s.RunBoundedCount(stream.ByRecordKey, acceptSplits)
 		s.Expect("a 1", "a 1")
 		require.Regexp(s, splitKeyWarning+`.* with By .* step=count topic=visits .* key=a partitions="\[0 2\]"`, s.Logged())
 	})
@@ -50,32 +52,34 @@ func TestSplitKeysOfTwoPartitionersAreReportedOnce(t *testing.T) {
 	streamtest.Run(t, 3, func(s *streamtest.Cluster) {
 		sendUsers(s, persistence.Murmur2)
 		sendUsers(s, persistence.CRC32)
-		s.RunBoundedCount(stream.ByRecordKey)
+		s.RunBoundedCount(stream.ByRecordKey, acceptSplits)
 		require.Equal(s, 1, strings.Count(s.Logged(), splitKeyWarning))
 	})
 }
 
-func TestARecoveredStateWhoseEventsArriveElsewhereIsReported(t *testing.T) {
+func TestAnEventWhoseKeyHasItsStateElsewhereIsRefused(t *testing.T) {
+	newJob := func() *stream.Job {
+		j := stream.NewJob("j", stream.Config{})
+		visits := stream.ByRecordKey(stream.From(j, "visits", stream.Source[string]{}))
+		stream.Total("total", visits, func(n int, _ stream.Event[string]) (int, error) { return n + 1, nil }).ToTopic("totals")
+		return j
+	}
+
 	streamtest.Run(t, 3, func(s *streamtest.Cluster) {
-		var findings []string
-		for _, partition := range []int32{0, 2} {
-			j := stream.NewJob("j", stream.Config{})
-			visits := stream.ByRecordKey(stream.From(j, "visits", stream.Source[string]{}))
-			stream.Total("total", visits, func(n int, _ stream.Event[string]) (int, error) { return n + 1, nil }).ToTopic("totals")
-			if partition == 0 {
-				s.CreateTopic("totals", 1, map[string]string{"cleanup.policy": "compact"})
-			}
+		s.CreateTopic("totals", 1, map[string]string{"cleanup.policy": "compact"})
+		home := int32(persistence.Murmur2([]byte("a"), 3))
+		s.Send("visits", home, 0, "a")
+		m := s.StartJob(newJob(), persistence.OnMismatch(persistence.SplitKey, persistence.Fail)).AwaitReady()
+		s.AwaitCommitted(newJob())
 
-			s.Send("visits", partition, 0, "a")
-			m := s.StartJob(j).AwaitReady()
-			s.AwaitCommitted(j)
-			findings = append(findings, m.Health().Steps[0].Health.SplitKeys)
-			m.Stop()
-		}
+		s.Send("visits", (home+1)%3, 0, "a")
+		require.ErrorIs(s, m.Wait(), persistence.ErrPartitioner)
+		require.Len(s, s.Read("totals", 0), 1)
 
-		require.Empty(s, findings[0])
-		require.Contains(s, findings[1], `key "a", partitions [0 2]: `+splitKeyWarning)
-		require.Equal(s, 1, strings.Count(s.Logged(), splitKeyWarning))
+		m = s.StartJob(newJob(), acceptSplits).AwaitReady()
+		s.AwaitCommitted(newJob())
+		require.Contains(s, m.Health().Steps[0].Health.SplitKeys, splitKeyWarning)
+		m.Stop()
 	})
 }
 

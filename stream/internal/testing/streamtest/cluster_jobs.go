@@ -99,12 +99,12 @@ func (s *Cluster) RunUntilRows(j *stream.Job, want map[string]string) {
 }
 
 // RunBoundedCount counts the visits, apart from heartbeats.
-func (s *Cluster) RunBoundedCount(group func(stream.Stream[string]) stream.Keyed[string, string]) {
+func (s *Cluster) RunBoundedCount(group func(stream.Stream[string]) stream.Keyed[string, string], opts ...persistence.Option) {
 	j := stream.NewJob("j", stream.Config{Bounded: true})
 	visits := stream.From(j, "visits", stream.Source[string]{}).Filter(func(v string) bool { return v != "heartbeat" })
 	counts := stream.Count("count", group(visits), window.Tumbling(time.Minute, 0))
 	stream.Map(counts, func(w stream.Windowed[string, int64]) string { return fmt.Sprint(w.Key, " ", w.Value) }).To("out", nil, nil)
-	require.NoError(s, s.StartJob(j).Wait())
+	require.NoError(s, s.StartJob(j, opts...).Wait())
 }
 
 // AwaitCommitted waits until each step in turn has committed its inputs up to their ends.
