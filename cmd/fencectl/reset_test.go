@@ -108,12 +108,13 @@ func TestRedriveWithholdsALoopsDeadLetterThatARebuildHasRetried(t *testing.T) {
 }
 
 func TestRedriveWithholdsADeadLetterThatAResetHasRetried(t *testing.T) {
-	for kind, outputs := range map[string][]string{
-		"sequential": {"a 1", "a 2"},
-		"atomic":     {"a 1", "a 2"},
-		"handler":    {"a 1", "a 2"},
-		"stateless":  {"a 0", "a 0", "a 0"},
-		"transform":  {"a 0", "a 0", "a 0"},
+	for kind, c := range map[string]struct {
+		report  string
+		outputs []string
+	}{
+		"handler":   {"has either retried the event", []string{"a 1", "a 2"}},
+		"stateless": {"nothing needs to be done", []string{"a 0", "a 0", "a 0"}},
+		"transform": {"nothing needs to be done", []string{"a 0", "a 0", "a 0"}},
 	} {
 		t.Run(kind, func(t *testing.T) {
 			withResetService(t, kind, func(s *resetService) {
@@ -122,24 +123,38 @@ func TestRedriveWithholdsADeadLetterThatAResetHasRetried(t *testing.T) {
 				s.serve()
 				s.serve() // a later owner keeps the evidence
 
-				require.Contains(s, s.call(exitProblem, redriveDead), "nothing needs to be done")
+				require.Contains(s, s.call(exitProblem, redriveDead), c.report)
 				s.serve()
-				s.expect("out", outputs...)
+				s.expect("out", c.outputs...)
 			})
 		})
 	}
 }
 
-func TestRedriveWithholdsADeadLetterThatWasRetriedAfterALostOffset(t *testing.T) {
-	withResetService(t, "sequential", func(s *resetService) {
-		s.fail([2]string{"a", "good"}, [2]string{"a", "bad"})
-		s.deleteOffset()
-		s.serve()
+// A loop resumes after its last dead letter, so it retries none.
+func TestRedriveReplaysALoopsDeadLettersAfterItsOffsetIsLost(t *testing.T) {
+	for _, kind := range []string{"sequential", "atomic"} {
+		for name, lose := range map[string]func(*resetService){
+			"reset":   func(s *resetService) { s.resetOffset(0) },
+			"deleted": func(s *resetService) { s.deleteOffset() },
+		} {
+			t.Run(kind+"/"+name, func(t *testing.T) {
+				withResetService(t, kind, func(s *resetService) {
+					s.fail([2]string{"a", "bad"}, [2]string{"b", "good"}, [2]string{"c", "bad"})
+					lose(s)
+					s.serve()
+					s.expect("out", "b 1")
 
-		require.Contains(s, s.call(exitProblem, redriveDead), "nothing needs to be done")
-		s.expect("out", "a 1", "a 2")
-	})
+					require.Contains(s, s.call(exitOK, redriveDead), "2 replayed")
+					s.serve()
+					s.expect("out", "b 1", "a 1", "c 1")
+				})
+			})
+		}
+	}
 }
+
+var followReset = persistence.OnMismatch(persistence.OffsetBehind, persistence.Accept)
 
 func TestRedriveWithholdsOnlyTheDeadLettersOfTheInputThatWasReset(t *testing.T) {
 	for reset, want := range map[string]int{"visits": exitOK, "second": exitProblem} {
@@ -152,7 +167,7 @@ func TestRedriveWithholdsOnlyTheDeadLettersOfTheInputThatWasReset(t *testing.T) 
 			s.inputs = []string{reset}
 			s.resetOffset(0)
 			s.inputs = []string{"visits", "second"}
-			s.serve()
+			s.serve(followReset)
 
 			s.call(want, redriveDead)
 			s.serve()
@@ -162,14 +177,14 @@ func TestRedriveWithholdsOnlyTheDeadLettersOfTheInputThatWasReset(t *testing.T) 
 }
 
 func TestRedriveReplaysADeadLetterThatAResetHasNotReached(t *testing.T) {
-	withResetService(t, "sequential", func(s *resetService) {
+	withResetService(t, "stateless", func(s *resetService) {
 		s.fail([2]string{"a", "bad"}, [2]string{"b", "good"}, [2]string{"c", "bad"})
-		s.resetOffset(0)
+		s.resetOffset(2)
 		s.serve()
 
 		require.Regexp(s, `record 2 .*nothing needs to be done.*\n1 replayed`, s.call(exitProblem, redriveDead))
 		s.serve()
-		s.expect("out", "b 1", "c 1", "a 1")
+		s.expect("out", "b 0", "c 0", "a 0")
 	})
 }
 
@@ -178,6 +193,7 @@ func TestRedriveReplaysARecordOnceThatHasFailedAfterAResetToo(t *testing.T) {
 		s.fail([2]string{"a", "good"}, [2]string{"a", "bad"})
 		s.isBroken = true
 		s.resetOffset(0)
+		s.serve(followReset)
 		s.fail([2]string{"b", "good"})
 
 		require.Contains(s, s.call(exitOK, redriveDead), "1 replayed, 0 skipped, 0 malformed, 0 failed; 1 duplicates")
@@ -191,7 +207,7 @@ func TestRedriveSaysThatALoopMayHaveSkippedAnEventAfterAnAcceptedReset(t *testin
 	withResetService(t, "atomic", func(s *resetService) {
 		s.fail([2]string{"a", "bad"}, [2]string{"b", "bad"}, [2]string{"b", "good"})
 		s.resetOffset(0)
-		s.serve(persistence.OnMismatch(persistence.OffsetBehind, persistence.Accept))
+		s.serve(followReset)
 		s.expect("out", "b 1", "a 1")
 
 		report := s.call(exitProblem, redriveDead)

@@ -76,7 +76,7 @@ var mismatches = [...]mismatchSpec{
 		cause:   "events were processed, but their snapshots are gone",
 		risk:    "State is missing, unless there never was any",
 		choices: []Choice{Fail, Accept, Resume, Rebuild, Refuse},
-		accept:  "continues at the group's offset with any remaining snapshots; the other keys start without a state",
+		accept:  "continues at the group's offset with any remaining snapshots; the other keys start without a state, which is correct for a service that has had none",
 	},
 	ForeignSnapshots: {
 		name:    "ForeignSnapshots",

@@ -156,9 +156,12 @@ func (f Finding) Effect(c Choice) string {
 			return "cannot tell which events were processed, and may process some twice"
 		}
 		snapshotsAreLost := f.Mismatch == SnapshotsEmptied || f.Mismatch == SnapshotsTruncated
+		const replays = "replays from the offset that any remaining snapshots cover, and produces the outputs again"
 		if snapshotsAreLost && f.Committable < 0 && f.InputStart > 0 {
-			return "replays from the offset that any remaining snapshots cover, and produces the outputs again; " +
-				"if none remain, it starts at the input's log start, and state from older events is lost"
+			return replays + "; if none remain, it starts at the input's log start, and state from older events is lost"
+		}
+		if snapshotsAreLost {
+			return replays + "; no event is skipped"
 		}
 		return "continues at the last offset that the snapshot topic has recorded; no event is skipped"
 	case Rebuild:

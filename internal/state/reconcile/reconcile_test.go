@@ -393,7 +393,7 @@ func TestDecideWithOneInput(t *testing.T) {
 
 // secondaryMetadata returns the metadata of a secondary input's commit that records no end of the snapshot log.
 func secondaryMetadata(inputID string) string {
-	return format.Metadata{End: math.MaxInt64, Input: inputID, Primary: "orders"}.String()
+	return format.Metadata{End: math.MaxInt64, Input: inputID, Primary: "orders", PrimaryEnd: 100}.String()
 }
 
 func TestDecideWithASecondaryInput(t *testing.T) {

@@ -30,7 +30,8 @@ func TestJoinReportsAnOpenTransactionAndEachExpiry(t *testing.T) {
 
 			require.Equal(t, "e", e.order(o, 1))
 			w := kit.Await(t, expired)
-			require.Equal(t, persistence.MergeWaitInfo{Topic: joinTable, Reason: "open transaction", End: 1, Waited: 40 * time.Second}, w)
+			require.Contains(t, w.Transaction, `transactional ID "open"`)
+			require.Equal(t, persistence.MergeWaitInfo{Topic: joinTable, Reason: "open transaction", End: 1, Waited: 40 * time.Second, Transaction: w.Transaction}, w)
 			require.Equal(t, &persistence.MergeHealth{Expired: i + 1, LastExpired: &w}, m.Module.Health().Partitions[0].Merge)
 		}
 		log.Await("MergeWait expired", joinTable)

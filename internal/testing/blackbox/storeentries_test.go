@@ -46,6 +46,7 @@ func TestTheLengthOfAMapOmitsEntriesThatTheLogHasLost(t *testing.T) {
 							c.Produce(&kgo.Record{Key: []byte("k"), Value: []byte(strconv.Itoa(added))})
 						}
 						m := c.Start(func(ctx context.Context, opts ...persistence.Option) error {
+							opts = append(opts, persistence.OnMismatch(persistence.SnapshotsEmptied, persistence.Accept))
 							if stored {
 								opts = append(opts, persistence.LocalStore(store.Memory(1<<20)))
 							}

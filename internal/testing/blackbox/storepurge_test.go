@@ -42,7 +42,7 @@ func TestAPurgeEndsTheOwnershipAndIsReported(t *testing.T) {
 	})
 }
 
-// A takeover cannot tell that only some snapshots were deleted, so the owner must not lose them. Each write takes
+// Only the next takeover reports that some snapshots were deleted, so the owner must not lose them. Each write takes
 // two offsets, and the copy has read those of the first two.
 func TestARunningOwnerKeepsStateThatTheLogHasLost(t *testing.T) {
 	tier.Long(t)
@@ -74,7 +74,7 @@ func TestARunningOwnerKeepsStateThatTheLogHasLost(t *testing.T) {
 					}
 					require.NoError(t, m.Stop())
 
-					state, _ := ownOnce(w, opts)
+					state, _ := ownOnce(w, append(opts, persistence.OnMismatch(persistence.SnapshotsEmptied, persistence.Accept)))
 					require.NotContains(t, state, "a")
 					require.Equal(t, w.Values(0), state)
 				})

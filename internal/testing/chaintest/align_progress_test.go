@@ -64,7 +64,8 @@ func TestAlignedInputsAlwaysMakeProgress(t *testing.T) {
 					if random.IntN(3) == 0 {
 						spec.Persist = flow.Every(time.Second)
 					}
-					return c.Start(alignService(alignFlow(t, spec)))
+					// All partitions have the same key.
+					return c.Start(alignService(alignFlow(t, spec), persistence.OnMismatch(persistence.SplitKey, persistence.Accept)))
 				}
 				group := randomrun.NewGroup(random, start)
 				group.Join()

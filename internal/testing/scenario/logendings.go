@@ -2,6 +2,7 @@ package scenario
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -258,6 +259,8 @@ func (c *endingCell) want() []string {
 func (c *endingCell) finalTargets() []int64 {
 	afterMarker := c.target + 1
 	switch {
+	case c.during != nil: // the blocking transaction may have ended before the second takeover
+		return []int64{c.target, afterMarker, afterMarker + 1}
 	case c.previousOwner:
 		return []int64{afterMarker} // the takeover has waited for the abort marker
 	case c.cleaned && c.ends:
@@ -398,7 +401,7 @@ func (w *Env) recoverCells(cells []*endingCell) []stalledCell {
 		}
 		got := member.done(c)
 		require.Contains(w, c.finalTargets(), got.Target, c)
-		require.Equal(w, member.forgetCalls(c), got.Restarts, c)
+		require.Zero(w, got.Restarts, c)
 	}
 	stuck := slices.DeleteFunc(slices.Clone(cells), func(c *endingCell) bool { return !c.stuck() })
 	for _, c := range stuck {
@@ -460,6 +463,9 @@ func (w *Env) startRecoverer(cells []*endingCell, opts ...persistence.Option) *c
 	d.mu.begun, d.mu.got, d.mu.forgets = make(map[int32]bool), make(map[int32][]string), make(map[int32]int)
 	for _, c := range cells {
 		d.ended[c.partition] = make(chan recoveryResult, 1)
+		if c.during != nil {
+			opts = append(opts, persistence.OnMismatch(persistence.SnapshotsEmptied, persistence.Accept))
+		}
 	}
 	d.Member = w.Handle(d.handle, nil, append(opts, persistence.RecoveryConcurrency(int(w.Partitions)), persistence.WithTrace(persistence.Trace{
 		RecoveryStarted: func(i persistence.RecoveryInfo) {
@@ -484,6 +490,12 @@ func (d *cellRecoverer) handle(ctx context.Context, p *persistence.Partition) er
 			d.mu.got[p.ID()] = nil
 			d.mu.forgets[p.ID()]++
 		})
+		if errors.Is(err, persistence.ErrLost) && got.Restarts > 0 { // the next takeover accepts the deletion
+			d.mu.Lock()
+			defer d.mu.Unlock()
+			d.mu.got[p.ID()] = nil
+			return err
+		}
 		ended <- recoveryResult{got, err}
 	}
 	for {
