@@ -20,8 +20,6 @@ type callInterceptor struct {
 	// heldOnce, if not nil, holds the first successful call of each record and tick. It is a set of recordID and tickID that the
 	// members of a run share.
 	heldOnce *sync.Map
-	// onCall, if not nil, is called before each call of the service's function.
-	onCall func(recordID)
 
 	started  atomic.Int64 // calls of the service's function
 	returned atomic.Int64
@@ -39,19 +37,9 @@ type tickID struct {
 	name      string
 }
 
-func idOf(record *kgo.Record) recordID {
-	return recordID{topicPartition{record.Topic, record.Partition}, record.Offset}
-}
-
 func (c *callInterceptor) call(fn func(*kgo.Record) error, record *kgo.Record) error {
-	// These are read first, because fn may change the record.
-	ctx := record.Context
-	id := idOf(record)
-
-	if c.onCall != nil {
-		c.onCall(id)
-	}
-	return c.callAndHold(ctx, id, func() error { return fn(record) })
+	id := recordID{topicPartition{record.Topic, record.Partition}, record.Offset}
+	return c.callAndHold(record.Context, id, func() error { return fn(record) })
 }
 
 // callTick is call for the function of a tick or an expiry. name tells apart those of the same time.

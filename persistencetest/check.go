@@ -121,16 +121,13 @@ func (s Service) validate() error {
 // committed, and state, collections and outputs must match the runs without faults, with no output lost or
 // duplicated. Output order is ignored, because it is not defined across keys.
 //
-// When a scenario resets the group's offsets, [persistence.Module.DeadLetter] can repeat dead letters. Check
+// When a scenario resets the group's offsets, a handler under [persistence.Module.Run] can repeat its dead letters. Check
 // accepts these repeats.
 //
 // # Functions that are called for each record
 //
 // If the service uses [persistence.Module.ProcessSequentially] or [persistence.Module.ProcessAtomically], Check also
 // crashes a member before each call returns, up to 100 times. It verifies that no redelivered record takes effect twice.
-//
-// After an offset reset, both loops repeat the records since the last snapshot of each partition. These
-// records have written no state. Check accepts one repeat of their outputs, and of no other outputs.
 //
 // If record keys share a state, ProcessAtomically can also repeat a call without a fault. Only the last call takes effect in Kafka, but
 // Service.External shows the effects of all.
@@ -143,7 +140,7 @@ func (s Service) validate() error {
 // duration, in case a call counts a deadline from time.Now. A partition without events has no ticks.
 //
 // Check crashes a member before each tick or expiry returns, as for a record. It logs a function that never runs. It skips the
-// offset reset, after which ticks can rightly be repeated or left out.
+// offset reset, after which a partition's time is that of its last result.
 //
 // # Jobs
 //
@@ -231,7 +228,7 @@ func (s Scenario) skipReason(service Service, want outcome) string {
 	case s.needsCalls && !want.api.hasCalls():
 		return "the service uses neither ProcessSequentially nor ProcessAtomically"
 	case s.resetsOffsets && want.hasTicks:
-		return "an offset reset returns each partition's time to that of its last snapshot, so ticks can be repeated or left out"
+		return "an offset reset returns each partition's time to that of its last result, so the ticks can differ"
 	}
 	return ""
 }
@@ -328,7 +325,7 @@ func (s Scenario) check(t testing.TB, service Service, want outcome, faultTarget
 	}
 
 	got := r.outcome()
-	if s.resetsOffsets && want.api != flowAPI { // no snapshot records the dead letter of a loop
+	if s.resetsOffsets && want.api == handlerAPI { // no snapshot records the dead letter of a handler
 		for topic, records := range got.outputs {
 			got.outputs[topic] = withoutRepeatedDeadLetters(records, want.outputs[topic])
 		}

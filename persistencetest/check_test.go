@@ -500,17 +500,6 @@ func TestPlantedFaultsAreFound(t *testing.T) {
 				f.Fold = func(_ context.Context, k *flow.Key[int], _ *kgo.Record) error { k.Skip(); return nil }
 			})
 		}, "nothing to compare"},
-		"a service without snapshots does not set Stateless": {"truncation", func() Service {
-			return counter(func(f *flow.Spec[int]) {
-				// With several keys, one that commits ahead of the offset gets a snapshot despite Unchanged.
-				f.Key = func(*kgo.Record) []byte { return []byte("all") }
-				f.Fold = func(_ context.Context, k *flow.Key[int], e *kgo.Record) error {
-					k.Emit(&kgo.Record{Topic: "out", Key: e.Key, Value: e.Value})
-					k.Unchanged()
-					return nil
-				}
-			})
-		}, "Service.Stateless"},
 		"the service needs more time than Rest": {"members come and go", func() Service { return delayedPersist(30 * time.Second) }, "Service.Rest"},
 		"an event of a join has no topic": {"members come and go", func() Service {
 			s := counter(nil)

@@ -44,8 +44,7 @@ type scenarioRun struct {
 	calledAPI   atomic.Int32          // a value of apiOfMethod, once a member has called that method
 	keyOrderErr atomic.Pointer[error] // the first ErrKeyOrder with which a member has exited
 
-	skipComparison  bool              // set by a scenario that expects the service to fail
-	expectedRepeats map[recordID]bool // the outputs that a loop has rightly repeated after an offset reset; they are not compared
+	skipComparison bool // set by a scenario that expects the service to fail
 }
 
 // newScenarioRun creates the cluster and the topics. snapshotTopic, if not empty, is the snapshot topic
@@ -251,7 +250,7 @@ func (r *scenarioRun) outcome() outcome {
 		case slices.ContainsFunc(steps, func(s step) bool { return slices.Contains(s.tableOutputs, topic) }):
 			o.outputs[topic] = finalRows(r.Read(topic))
 		default:
-			o.outputs[topic] = slices.DeleteFunc(r.Read(topic), func(output *kgo.Record) bool { return r.expectedRepeats[idOf(output)] })
+			o.outputs[topic] = r.Read(topic)
 		}
 	}
 	if r.service.External != nil {

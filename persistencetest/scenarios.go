@@ -5,7 +5,6 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -39,7 +38,7 @@ func Scenarios() []Scenario {
 			Doc:   "The brokers reject a member's records, but accept its offsets. The member shuts down, and another must process the events whose writes failed.",
 			hints: failedWriteHints},
 		{Name: "duplicate delivery", needsState: true, resetsOffsets: true, run: (*scenarioRun).duplicateDelivery, skipStep: onlyBetweenLinkAndOutputs,
-			Doc:   "The group's offsets are reset to the start of the input, so all events are redelivered. Check skips this for stateless services, which cannot deduplicate. It also skips this for a service with ticks, because a tick that has written only outputs can then be repeated. Module.DeadLetter may repeat its dead letters. Module.ProcessSequentially and Module.ProcessAtomically repeat only the events since the last snapshot of each partition, and Check accepts one repeat of their outputs. Skip the scenario yourself if a flow emits with Key.Unchanged or dead-letters events without a key, or if a handler writes only outputs for an event: no snapshot records those events, so their outputs are produced again. If a handler finds an event's state through a pointer that later events move, such as the number of an open invoice, use ProcessSequentially, or ask Snapshot.Contains of the pointer too.",
+			Doc:   "The group's offsets are reset to the start of the input, so all events are redelivered. Check skips this for stateless services, which cannot deduplicate. It also skips this for a service with ticks, whose time returns to that of the last tick with a result. A handler may repeat its dead letters. Skip the scenario yourself if a flow emits with Key.Unchanged or dead-letters events without a key, or if a handler writes only outputs for an event: no snapshot records those events, so their outputs are produced again. If a handler finds an event's state through a pointer that later events move, such as the number of an open invoice, use ProcessSequentially, or ask Snapshot.Contains of the pointer too.",
 			hints: duplicateHints},
 		{Name: "hanging transaction", needsState: true, run: (*scenarioRun).hangingTransaction, skipStep: notForSources,
 			Doc: "Another producer has an open transaction on the snapshot topic, which hides later committed snapshots. Recovery must wait for it to end instead of loading incomplete state. Skip this scenario if the service only writes its state and never recovers it."},
@@ -235,9 +234,6 @@ func (r *scenarioRun) duplicateDelivery() {
 	r.settleWithSnapshots(a)
 	r.stop(a)
 	r.rewind(r.targetStep())
-	if api(r.calledAPI.Load()).hasCalls() {
-		r.replayUncoveredRecords()
-	}
 	r.processRemainingEvents()
 }
 
@@ -397,75 +393,4 @@ func (r *scenarioRun) runAndCrash(calls *callInterceptor) {
 
 	m.Crash()
 	_ = m.Stop() // a crashed member would otherwise spend CPU time on reconnecting
-}
-
-// replayUncoveredRecords lets a member process the input after an offset reset, before any new event arrives. It notes the
-// outputs that repeat an earlier output, unless the member has also replayed a record that the snapshots cover.
-//
-// After the reset, a loop resumes each partition from the offset in its last snapshot. The records from there on
-// have written no state, so they meet the same states as before, and a correct function writes the same outputs again.
-func (r *scenarioRun) replayUncoveredRecords() {
-	r.Helper()
-	coveredEnds := r.coveredEnds()
-	earlier := make(map[string][]*kgo.Record)
-	for _, topic := range r.service.Outputs {
-		earlier[topic] = r.Read(topic)
-	}
-
-	var replayedCovered atomic.Bool
-	m := r.startWith(&callInterceptor{onCall: func(id recordID) {
-		if id.offset < coveredEnds[id.topicPartition] {
-			replayedCovered.Store(true)
-		}
-	}})
-	r.Settle(m)
-	r.stop(m)
-	if replayedCovered.Load() {
-		return
-	}
-
-	r.expectedRepeats = make(map[recordID]bool)
-	for topic, originals := range earlier {
-		r.noteRepeats(originals, r.Read(topic))
-	}
-}
-
-// coveredEnds returns the offset below which the snapshots cover each input partition.
-func (r *scenarioRun) coveredEnds() map[topicPartition]int64 {
-	r.Helper()
-	inputsByID := make(map[string]string)
-	for _, input := range r.inputs() {
-		inputsByID[format.TopicID(r.env.Topic(input).ID)] = input
-	}
-
-	ends := make(map[topicPartition]int64)
-	for _, snapshot := range r.Read(r.env.State) {
-		primaryID, offsets := format.InputsOf(snapshot.Headers)
-		for input, offset := range offsets {
-			ends[topicPartition{input, snapshot.Partition}] = offset
-		}
-		if _, _, offset := format.SplitHeaders(snapshot.Headers); offset != format.Unknown {
-			ends[topicPartition{inputsByID[primaryID], snapshot.Partition}] = offset
-		}
-	}
-	return ends
-}
-
-// noteRepeats adds at most one repeat of each original to expectedRepeats. all holds the originals and the records of the replay.
-func (r *scenarioRun) noteRepeats(originals, all []*kgo.Record) {
-	equal := r.service.Equal
-	if equal == nil {
-		equal = sameKeyAndValue
-	}
-
-	unrepeated := slices.Clone(originals)
-	for _, output := range all {
-		isOriginal := slices.ContainsFunc(originals, func(original *kgo.Record) bool { return idOf(original) == idOf(output) })
-		i := slices.IndexFunc(unrepeated, func(original *kgo.Record) bool { return equal(original, output) })
-		if isOriginal || i < 0 {
-			continue
-		}
-		unrepeated = slices.Delete(unrepeated, i, i+1)
-		r.expectedRepeats[idOf(output)] = true
-	}
 }

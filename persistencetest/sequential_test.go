@@ -193,7 +193,7 @@ func slowly(p program) program {
 	return p
 }
 
-func TestOutputsAfterTheLastSnapshotMayRepeatAfterAnOffsetReset(t *testing.T) {
+func TestOutputsAfterTheLastSnapshotDoNotRepeatAfterAnOffsetReset(t *testing.T) {
 	tier.Long(t)
 	underBothLoops(t, func(t *testing.T, loop loopMethod) {
 		require.Empty(t, scenarioFailures(t, duplicateDelivery, slowly(outputsAfterTheLastSnapshot).under(loop)))
@@ -201,33 +201,14 @@ func TestOutputsAfterTheLastSnapshotMayRepeatAfterAnOffsetReset(t *testing.T) {
 	})
 }
 
-func TestNoOtherOutputMayRepeatAfterAnOffsetReset(t *testing.T) {
+func TestALoopThatFollowsAnOffsetResetFails(t *testing.T) {
 	tier.Long(t)
-	t.Run("the snapshots cover the record", func(t *testing.T) {
-		s := slowly(priceTable).under(sequentialLoop)
-		s.Run = withOptions(s.Run, persistence.OnMismatch(persistence.OffsetBehind, persistence.Accept))
+	s := slowly(priceTable).under(sequentialLoop)
+	s.Run = withOptions(s.Run, persistence.OnMismatch(persistence.OffsetBehind, persistence.Accept))
 
-		messages := fmt.Sprint(scenarioFailures(t, duplicateDelivery, s))
-		require.Contains(t, messages, `"o3"="costs 2", which is a duplicate`)
-		require.Contains(t, messages, "OnMismatch")
-	})
-
-	t.Run("the repeat differs", func(t *testing.T) {
-		var calls map[int64]int // by offset
-		p := outputsAfterTheLastSnapshot
-		p.process = func(m *persistence.Module, e *kgo.Record) error {
-			calls[e.Offset]++
-			if string(e.Value) == "show" {
-				return reply(m, e, fmt.Sprint("call ", calls[e.Offset]))
-			}
-			return keepTotal(m, e)
-		}
-		s := slowly(p).under(sequentialLoop)
-		s.Setup = func(*Cluster) { calls = make(map[int64]int) }
-
-		messages := fmt.Sprint(scenarioFailures(t, duplicateDelivery, s))
-		require.Contains(t, messages, `"a"="call 2", which a run without faults does not produce`)
-	})
+	messages := fmt.Sprint(scenarioFailures(t, duplicateDelivery, s))
+	require.Contains(t, messages, `"o3"="costs 2", which is a duplicate`)
+	require.Contains(t, messages, "OnMismatch")
 }
 
 func TestMistakesFailUnderBothLoops(t *testing.T) {
