@@ -15,14 +15,14 @@ func HeaderSize(hs []kgo.RecordHeader) int {
 	return n
 }
 
-// headerMemory is the size of a kgo.RecordHeader without its bytes.
-const headerMemory = 40
+// HeaderMemory is the size of a kgo.RecordHeader without its bytes.
+const HeaderMemory = 40
 
 // RecordMemory returns the memory of a record's key, value and headers.
 func RecordMemory(r *kgo.Record) int {
 	n := len(r.Key) + len(r.Value)
 	for i := range r.Headers {
-		n += headerMemory + len(r.Headers[i].Key) + len(r.Headers[i].Value)
+		n += HeaderMemory + len(r.Headers[i].Key) + len(r.Headers[i].Value)
 	}
 	return n
 }

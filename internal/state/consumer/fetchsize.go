@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
+	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
 // A partition gets one fetch per round trip, so the fetch size limits its throughput. The Poller raises
@@ -111,6 +112,17 @@ func (p *Poller) OnFetchBatchRead(broker kgo.BrokerMetadata, _ string, _ int32, 
 		response := int32(min(fitting, int64(p.sizer.responseBytes.Load())))
 		p.sizer.client.set(response, min(defaultFetchBytes, p.sizer.partitionBytes.Load(), response))
 	}
+}
+
+// countHeaders adds the memory that OnFetchBatchRead cannot see.
+func (s *fetchSizer) countHeaders(fetches kgo.Fetches) {
+	headers := 0
+	fetches.EachPartition(func(p kgo.FetchTopicPartition) {
+		for _, r := range p.Records {
+			headers += len(r.Headers)
+		}
+	})
+	s.decodedBytes.Add(int64(headers) * wire.HeaderMemory)
 }
 
 func (s *fetchSizer) overLimit() bool {
