@@ -95,7 +95,12 @@ func TestABlockedCallbackInAWriteStopsNeitherCommitsNorHealth(t *testing.T) {
 	for callback, option := range map[string]func(block func()) persistence.Option{
 		"log handler": func(block func()) persistence.Option { return persistence.Logger(slog.New(callbackHandler(block))) },
 		"partitioner": func(block func()) persistence.Option {
-			return persistence.InputPartitioner(func([]byte, int) int { block(); return 0 })
+			return persistence.InputPartitioner(func(key []byte, _ int) int {
+				if string(key) == "ann" { // the earlier record's call may still be running, and asks too
+					block()
+				}
+				return 0
+			})
 		},
 	} {
 		for name, start := range loops {
