@@ -12,7 +12,6 @@ import (
 	"github.com/kafkafence/persistence/internal/state/named"
 	"github.com/kafkafence/persistence/internal/state/pollloop"
 	"github.com/kafkafence/persistence/internal/values/codecs"
-	"github.com/kafkafence/persistence/internal/values/exactjson"
 )
 
 // This file has the named states of a loop. The generic types only convert values, and package internal/state/named does the rest.
@@ -66,8 +65,8 @@ type Codec[S any] interface {
 // State declares a named state for [Module.ProcessSequentially] or [Module.ProcessAtomically]. Call it before the loop, which returns
 // the error of an invalid declaration. A module can have 64 states. A name has up to 64 ASCII letters, digits, '.', '_' or '-'.
 //
-// Values are stored as JSON, unless you pass a codec. A value that JSON would not restore, such as one with an unexported field
-// that is set, is refused. [Module.Recover], [Module.Scan] and [Module.Get] do not see the values of named states.
+// Values are stored as JSON, unless you pass a codec. The default is flow.JSON with version 1, which refuses a type or value that
+// JSON would not restore, and a deploy that would erase a stored field. [Module.Recover], [Module.Scan] and [Module.Get] do not see the values of named states.
 //
 // A program leaves the values of a state that it does not declare untouched, so that a deploy can be rolled back. If it also declares a
 // new state, that looks like a rename, and the partition is refused with [ErrSnapshotFormat]. Keep the old name, or delete
@@ -77,10 +76,8 @@ func (m *Module) State[T any](name string, codec ...Codec[T]) *State[T] {
 	if len(codec) > 0 {
 		typed = codec[0]
 	}
-	_, stored := exactjson.For(reflect.TypeFor[T]())
-	typed, _ = codecs.WithJSON(codecs.ForFlowState(typed), stored)
 
-	state := m.declareState(name, codecs.Erase(typed), len(codec))
+	state := m.declareState(name, codecs.Erase(codecs.ForFlowState(typed)), len(codec))
 	return &State[T]{Value[T]{state: state}, sealed.New(state)}
 }
 

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/kafkafence/persistence/internal/values/codecs"
+	"github.com/kafkafence/persistence/internal/values/shape"
 )
 
 // Encoding describes how stored values are serialized.
@@ -194,20 +195,14 @@ func (e *Encoding) fieldsOf(version int) map[string]string {
 
 // incompatibleField returns why JSON with the old fields cannot be decoded into the new ones, or "".
 func incompatibleField(old, proposed map[string]string) string {
-	parent := func(path string) string { return path[:strings.LastIndexByte(path, '.')+1] }
 	added := missingPaths(proposed, old)
 	for _, path := range slices.Sorted(maps.Keys(old)) {
 		kind, kept := proposed[path]
 		if kept && kind != old[path] && !isWidened(old[path], kind) {
 			return fmt.Sprintf("field %s changed from %s to %s", path, old[path], kind)
 		}
-		if kept {
-			continue
-		}
-
-		// An object that loses one field and gains another looks the same as after a rename.
-		if i := slices.IndexFunc(added, func(p string) bool { return parent(p) == parent(path) }); i >= 0 {
-			return fmt.Sprintf("field %s may have been renamed to %s", path, added[i])
+		if renamed := shape.RenamedTo(path, added); !kept && renamed != "" {
+			return fmt.Sprintf("field %s may have been renamed to %s", path, renamed)
 		}
 	}
 	return ""

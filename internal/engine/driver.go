@@ -81,9 +81,6 @@ func (f *Flow) takeOver(ctx context.Context, p partitionapi.Partition) (_ *drive
 	if err := spec.CheckInputs(p); err != nil {
 		return nil, err
 	}
-	if f.codecLoss != nil {
-		p.Logger().Warn("a part of the state is not stored, and is empty after a recovery", "error", f.codecLoss)
-	}
 
 	d := &driver{f: f, p: p, eventMemory: p.OpenAccount(), wakeup: make(chan struct{}, 1), failed: make(chan error, 1)}
 	d.repairer.d = d
@@ -114,6 +111,9 @@ func (f *Flow) takeOver(ctx context.Context, p partitionapi.Partition) (_ *drive
 	}
 
 	hasCollections, err := d.recoverState(ctx)
+	if err == nil {
+		err = d.checkStoredFields(ctx)
+	}
 	if err == nil {
 		d.links, err = chain.PrepareLinks(ctx, p, spec)
 	}

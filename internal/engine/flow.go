@@ -19,7 +19,6 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 	"github.com/kafkafence/persistence/internal/engine/stats"
 	"github.com/kafkafence/persistence/internal/state/ownerctx"
-	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
 // Flow has what the partitions of one member share. It has no lock: each field is final before the first takeover, or is safe for
@@ -33,7 +32,6 @@ type Flow struct {
 	aligned   chain.AlignedMembers // pauses the inputs that are far ahead of others in event time
 	retention *retention.Monitor   // finds the outputs that Kafka would soon delete because of their event time
 	customKey bool                 // whether the user supplied Spec.Key
-	codecLoss error                // names the part of the state that the codec drops; nil if there is none
 
 	hadTimer atomic.Bool // a key has had a timer; set only with call.NeedSettings
 
@@ -47,7 +45,7 @@ func New(spec call.Spec) (*Flow, error) {
 	if err := spec.Prepare(); err != nil {
 		return nil, err
 	}
-	f := &Flow{spec: spec, slots: slots.NewPool(spec.Workers), customKey: customKey, codecLoss: codecs.CheckLossless(spec.Codec)}
+	f := &Flow{spec: spec, slots: slots.NewPool(spec.Workers), customKey: customKey}
 	f.retention = newRetentionMonitor(&spec)
 	f.stats.Logger.AsError = spec.AsError
 	f.clock.Bounds(time.Now()) // a first reading, so that a step before the first takeover is noticed

@@ -30,6 +30,9 @@ type storage interface {
 
 	// open recovers the partition, and checks that the flow can read its state.
 	open(ctx context.Context) (hasCollections bool, err error)
+	// eachState visits the stored states, and eachEntry the entries of their collections.
+	eachState(ctx context.Context, visit func(key string, state *keystate.Encoded) error) error
+	eachEntry(ctx context.Context, visit func(key, tag string, data []byte) error) error
 	// findReservedKey returns a key that has a state and starts with format.KeyPrefix, or "".
 	findReservedKey(ctx context.Context) (string, error)
 	// resumeCleanup finds the dropped collections whose entries are not deleted yet, unless open has done that.
@@ -129,6 +132,29 @@ func (m *memoryStorage) open(ctx context.Context) (hasCollections bool, err erro
 
 	m.d.cleaner.Add(r.Entries.Garbage())
 	return r.Entries.Used(), err
+}
+
+func (m *memoryStorage) eachState(_ context.Context, visit func(key string, state *keystate.Encoded) error) error {
+	for key, e := range m.d.store.All() {
+		if e.Encoded == nil {
+			continue
+		}
+		if err := visit(key, e.Encoded); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (m *memoryStorage) eachEntry(_ context.Context, visit func(key, tag string, data []byte) error) error {
+	for key, e := range m.d.store.All() {
+		for row := range m.d.store.CollectionsOf(e).Recovered() {
+			if err := visit(key, row.Tag, row.Value); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }
 
 func (m *memoryStorage) listRow(offset int64, isMissing bool) {

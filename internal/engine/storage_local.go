@@ -77,12 +77,13 @@ func (l *localStorage) open(ctx context.Context) (hasCollections bool, err error
 // But they include those of replaced rows, and with ManyCodecs they are incomplete, so in doubt the rows decide.
 func (l *localStorage) checkStoredCodecs(ctx context.Context, summary *localcopy.Summary) error {
 	if summary.ManyCodecs || slices.ContainsFunc(summary.Codecs, l.isUnreadableEntryTag) {
-		if err := l.checkStoredEntries(ctx); err != nil {
+		checkTag := func(_, tag string, _ []byte) error { return l.d.f.spec.CheckEntryTag(tag) }
+		if err := l.eachEntry(ctx, checkTag); err != nil {
 			return err
 		}
 	}
 	if summary.ManyCodecs || slices.ContainsFunc(summary.Codecs, l.isUnreadableStateTag) {
-		return l.checkStoredStates(ctx)
+		return l.eachState(ctx, func(string, *keystate.Encoded) error { return nil })
 	}
 	return nil
 }
@@ -98,15 +99,19 @@ func (l *localStorage) isUnreadableStateTag(tag string) bool {
 	return err != nil && !hasNoState && !isEntry
 }
 
-// checkStoredStates reads all snapshots, and fails at the first whose version the codec cannot read.
-func (l *localStorage) checkStoredStates(ctx context.Context) error {
+// eachState also fails at the first snapshot whose version the codec cannot read.
+func (l *localStorage) eachState(ctx context.Context, visit func(key string, state *keystate.Encoded) error) error {
 	rows := keycache.NewRowCursor(l.lease, nil, keycache.MaxRowChunk)
 	for {
 		row, err := rows.Next(ctx)
 		if row == nil {
 			return err // nil after the last row
 		}
-		if _, _, err := keycache.EntryFromRow(l.d.f.spec.Codec, *row); err != nil {
+		e, _, err := keycache.EntryFromRow(l.d.f.spec.Codec, *row)
+		if err == nil && e.Encoded != nil {
+			err = visit(string(row.Key), e.Encoded)
+		}
+		if err != nil {
 			return err
 		}
 
@@ -120,8 +125,7 @@ func (l *localStorage) checkStoredStates(ctx context.Context) error {
 	}
 }
 
-// checkStoredEntries reads all entries of collections, and fails at the first whose codec tag the flow refuses.
-func (l *localStorage) checkStoredEntries(ctx context.Context) error {
+func (l *localStorage) eachEntry(ctx context.Context, visit func(key, tag string, data []byte) error) error {
 	from := []byte(format.EntryPrefix)
 	end := format.PrefixEnd(from)
 	for from != nil && ctx.Err() == nil {
@@ -132,7 +136,8 @@ func (l *localStorage) checkStoredEntries(ctx context.Context) error {
 
 		for _, row := range rows {
 			tag := format.LastHeader(row.Headers, format.FlowCodec)
-			if err := l.d.f.spec.CheckEntryTag(string(tag)); err != nil {
+			id, _, _ := format.ParseKey(format.KindEntry, row.Key) // the key is only for an error's text
+			if err := visit(id.Key, string(tag), row.Value); err != nil {
 				return err
 			}
 		}

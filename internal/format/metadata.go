@@ -106,6 +106,8 @@ type Metadata struct {
 	RecoversKeys bool
 	// States has the StateHash of each named state that the last owner with any has declared or dropped.
 	States []string
+	// Fields summarizes the JSON types of a flow's states and collections, or of a loop's named states; see codecs.CheckFields.
+	Fields []string
 	// Format is the snapshot format of the partition; 0 and 1 both mean the original one. It is set only in
 	// the commit of the primary input. Any later format is stored with a sentinel; see hasSentinel.
 	Format int

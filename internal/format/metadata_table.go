@@ -115,6 +115,7 @@ func (s *storedMetadata) table(c *fieldCodec) {
 	c.number("markers", &s.Markers, Dropped) // the end that a command sets counts no unseen marker
 	c.flag("nomarkers", &s.NoMarkers, Dropped)
 	c.texts("states", &s.States, Repartitioned|Copied)
+	c.texts("fields", &s.Fields, Repartitioned|Copied)
 	c.flag("recover", &s.RecoversKeys, Repartitioned|Copied)
 
 	// The placement of the states, and commands that move them.

@@ -20,7 +20,7 @@ var recordedCommits = []struct {
 			"first=p;firstend=6;time=7;quiet=8;jump=9;delay=10;backlog=11-14,13,12;watermark=15;timers=16,17,18,19,20;timerbacklog=21,22;" +
 			"timerlag=23;ticks=24,25,26;grace=27,28,29;kept=30;expiry=31,0,0,32,33;needs=34;missing=3,35-36,37-37;listed=1;returning=1;" +
 			"member=m;backfill=38,39,40,41,42,a2V5;revised=43;tombstones=44,45;deleted=46:47:48,,49:50;history=h;progress=2,0,;room=51;" +
-			"markers=52;nomarkers=1;states=x,y;recover=1;partitions=53;initial=54;keys=0;drain=55;drainends=56,0;backlogin=q;backlogend=58;links=1;copy=r,57,-1,start",
+			"markers=52;nomarkers=1;states=x,y;fields=a.1.AAAA,b.2.*ff;recover=1;partitions=53;initial=54;keys=0;drain=55;drainends=56,0;backlogin=q;backlogend=58;links=1;copy=r,57,-1,start",
 		Metadata{
 			End: 1, Offset: 2, HasOffset: true, Owner: "o", Transaction: "t", Input: "i", Snapshots: "s", InputsFrom: 3, HasInputsFrom: true,
 			Generation: 4, Since: 5, Address: "h:80", Shared: "n",
@@ -35,7 +35,7 @@ var recordedCommits = []struct {
 			Missing: MissingRows{Count: 3, Ranges: []OffsetRange{{35, 36}, {37, 37}}, IsListed: true, MayReturn: true}, Member: "m",
 			Backfill:   Backfill{Recomputed: 38, Resent: 39, Done: 40, Keys: 41, TotalKeys: 42, After: "key", Revised: 43},
 			Tombstones: NeededTombstones{Since: 44, From: 45, Counts: []TombstoneCount{{46, 47, 48}, {}, {49, 50, Unknown}}},
-			History:    "h", Progress: "2,0,", ProgressRoom: 51, Markers: 52, NoMarkers: true, States: []string{"x", "y"}, RecoversKeys: true,
+			History:    "h", Progress: "2,0,", ProgressRoom: 51, Markers: 52, NoMarkers: true, States: []string{"x", "y"}, Fields: []string{"a.1.AAAA", "b.2.*ff"}, RecoversKeys: true,
 			Partitions: 53, InitialPartitions: 54, Keys: NoKeys, Draining: true, DrainEnd: 55, DrainEnds: []int64{56, 0}, BacklogIn: "q",
 			BacklogEnd: 58, HasBacklogEnd: true, Start: 59, HasStart: true,
 			HasLinks: true, Copy: StateCopy{Topic: "r", OldEnd: 57, FirstInDoubt: -1, ResumeAt: "start"},

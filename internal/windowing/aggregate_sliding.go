@@ -76,7 +76,7 @@ func decodeChange(data []byte) (change, error) {
 	f := format.NewFields(data)
 	c := change{enteringOnTime: f.Int(), enteringLater: f.Int(), leaving: f.Int()}
 	if f.Failed() {
-		return change{}, fmt.Errorf("window: malformed change %x", data)
+		return change{}, fmt.Errorf("window: malformed change of %d bytes", len(data))
 	}
 	return c, nil
 }

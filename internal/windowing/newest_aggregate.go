@@ -205,7 +205,7 @@ func (a *aggregateSlot) decodeState(data []byte) (s aggregateState, err error) {
 	s.extraValue = f.Int()
 	s.storedVersion = int(-f.Int()) // 0 if any of the three varints is malformed
 	if s.storedVersion < 1 {
-		return aggregateState{}, fmt.Errorf("window: malformed state %x", data)
+		return aggregateState{}, fmt.Errorf("window: malformed state of %d bytes", len(data))
 	}
 
 	// A newer version is not necessarily an error, because a codec may read a version that it does not write

@@ -67,7 +67,7 @@ func decodeState(data []byte) (s State, err error) {
 	}
 
 	if !f.IsComplete() {
-		return State{}, fmt.Errorf("window: malformed state %x", data)
+		return State{}, fmt.Errorf("window: malformed state of %d bytes", len(data))
 	}
 	return s, nil
 }
@@ -81,7 +81,7 @@ var int64Codec = flow.NewCodec("varint", 1, func(n int64) ([]byte, error) {
 }, func(data []byte) (int64, error) {
 	n, size := binary.Varint(data)
 	if size <= 0 || size != len(data) {
-		return 0, fmt.Errorf("window: malformed varint %x", data)
+		return 0, fmt.Errorf("window: malformed varint of %d bytes", len(data))
 	}
 	return n, nil
 })

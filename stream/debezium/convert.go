@@ -21,7 +21,7 @@ func (c columns) convertRow(row value, s *schema) ([]byte, error) {
 		name := quotedName.text()
 
 		var err error
-		if f := c.readerOf(name); f != nil {
+		if f := c.readerOf(name, row); f != nil {
 			column, err = f.target.convertColumn(name, column, s.field(name))
 		} else {
 			column = convertUnread(column, s.field(name))

@@ -114,7 +114,7 @@ func (c *keyCodec) convertSingle(key value, s *schema) ([]byte, error) {
 func (c *keyCodec) checkColumns(key value) error {
 	isRead := make(map[*field]bool)
 	for name, column := range key.members() {
-		f := c.columns.readerOf(name.text())
+		f := c.columns.readerOf(name.text(), key)
 		if f == nil || isRead[f] {
 			return c.mismatch(key)
 		}

@@ -62,10 +62,10 @@ func (t target) convertPlainNumber(v value, s *schema) (value, error) {
 		return nil, fmt.Errorf("is %s, which is not a number in JSON; read it as a string, which has the digits of the other values; "+
 			"%s, which puts quotes around the column's numbers", text, addUpgrade)
 	case v.isString() && s == nil && isBase64(text):
-		return nil, fmt.Errorf("is %.40s, which seems to be a decimal in base64, but the record has no schema with its scale; "+
-			"set the connector's decimal.handling.mode to string, %s", v, orEnableSchemas)
+		return nil, fmt.Errorf("seems to be a decimal in base64, but the record has no schema with its scale; "+
+			"set the connector's decimal.handling.mode to string, %s", orEnableSchemas)
 	}
-	return nil, fmt.Errorf("is %.40s, which is not a number; %s", v, typeRemedy(v, s))
+	return nil, fmt.Errorf("is %s, which is not a number; %s", v.kind(), typeRemedy(v, s))
 }
 
 // isFloatNumber reports whether v is a number in a column of floats. Kafka Connect writes each with a point, unlike a date or time.
@@ -83,8 +83,8 @@ var nonFiniteTexts = []string{"NaN", "Infinity", "-Infinity", "NAN", "POSITIVE_I
 // snapshot, and as a boolean if it has seen the statement that added it.
 func (t target) convertNumberToBool(v value, s *schema) (value, error) {
 	if string(v) != "0" && string(v) != "1" {
-		return nil, fmt.Errorf("is %.40s, which a bool cannot hold; %s; %s, which replaces the column's true and false with 1 and 0",
-			v, typeRemedy(v, s), addUpgrade)
+		return nil, fmt.Errorf("is a number other than 0 and 1, which a bool cannot hold; %s; %s, which replaces the column's true and false with 1 and 0",
+			typeRemedy(v, s), addUpgrade)
 	}
 	return t.literal(strconv.FormatBool(string(v) == "1")), nil
 }
@@ -106,7 +106,7 @@ func (t target) formatNumber(text string) (value, error) {
 		text = withoutScale(text)
 	}
 	if t.kind == asInteger && strings.Contains(text, ".") {
-		return nil, fmt.Errorf("is %.40s, which an integer cannot hold; read it as a json.Number; %s", text, keepStoredRows)
+		return nil, fmt.Errorf("has a fraction, which an integer cannot hold; read it as a json.Number; %s", keepStoredRows)
 	}
 
 	if t.kind == asText || t.kind == asString || t.kind == asBig {
@@ -155,7 +155,7 @@ func decimalText(unscaled, scaleValue value) (string, error) {
 	}
 	data, err := base64.StdEncoding.AppendDecode(nil, unscaled.text())
 	if err != nil || !unscaled.isString() || len(data) == 0 || len(data) > maxDecimalSize {
-		return "", fmt.Errorf("is %.40s, but its schema calls for a decimal of 1 to %d bytes in base64", unscaled, maxDecimalSize)
+		return "", fmt.Errorf("is %s, but its schema calls for a decimal of 1 to %d bytes in base64", unscaled.kind(), maxDecimalSize)
 	}
 
 	n := new(big.Int).SetBytes(data)

@@ -39,7 +39,7 @@ func (c *rowCodec) CodecMistake() error {
 	}
 
 	for _, name := range []string{cdc.After, "payload"} {
-		if f := c.columns.readerOf([]byte(name)); f != c.columns.anyColumn && hasFields(f.Type) {
+		if f := c.columns.readerOf([]byte(name), nil); f != c.columns.anyColumn && hasFields(f.Type) {
 			return fmt.Errorf("debezium.Table: the field %s of %v is for an envelope, which the codec removes; pass the type of the row itself",
 				f.Name, c.goType)
 		}
@@ -81,7 +81,7 @@ func (c *rowCodec) remedyFor(data []byte) string {
 	row, s, _ := c.findRow(data) // Unframe has succeeded
 	for quotedName, column := range row.members() {
 		name := quotedName.text()
-		if f := c.columns.readerOf(name); f == nil || f.target.isAny {
+		if f := c.columns.readerOf(name, row); f == nil || f.target.isAny {
 			continue
 		}
 
@@ -106,7 +106,7 @@ func (c *rowCodec) Base64Columns(data []byte) (names []string) {
 		column := cmp.Or(s.field(name).items(), s.field(name))
 		hasBytes := column.hasType("bytes") && !isDecimal(column)
 
-		if f := c.columns.readerOf(name); hasBytes && f != nil && f.target.kind == asString {
+		if f := c.columns.readerOf(name, row); hasBytes && f != nil && f.target.kind == asString {
 			names = append(names, string(name))
 		}
 	}
@@ -137,7 +137,7 @@ func (c *rowCodec) findRow(data []byte) (value, *schema, error) {
 		return nil, nil, err
 	}
 	if !row.isObject() {
-		return nil, nil, fmt.Errorf("debezium: the record is %.40s, but a change event or a row is an object", row)
+		return nil, nil, fmt.Errorf("debezium: the record is %s, but a change event or a row is an object", row.kind())
 	}
 	return row, s, nil
 }

@@ -30,6 +30,23 @@ func (v value) isNumber() bool {
 	return v.startsWith('-') || (len(v) > 0 && v[0] >= '0' && v[0] <= '9')
 }
 
+// kind describes v in an error, which must not quote it.
+func (v value) kind() string {
+	switch {
+	case v.isObject():
+		return "an object"
+	case v.isArray():
+		return "an array"
+	case v.isString():
+		return "a string"
+	case v.isNumber():
+		return "a number"
+	case v.isNull(), v == nil:
+		return "null"
+	}
+	return "a boolean"
+}
+
 // text returns the content of a string, which may be a part of v. Any other value is returned as it is written.
 func (v value) text() []byte {
 	if !v.isString() {

@@ -1,7 +1,6 @@
 package debezium
 
 import (
-	"bytes"
 	"encoding/json"
 	"math/big"
 	"reflect"
@@ -152,15 +151,22 @@ func columnsOf(t reflect.Type) columns {
 	return c
 }
 
-// readerOf returns the field that encoding/json fills with a column, or nil.
-func (c columns) readerOf(name []byte) *field {
+// readerOf returns the field that reads a column of a row, or nil. row may be nil.
+func (c columns) readerOf(name []byte, row value) *field {
 	if exact := c.byName[string(name)]; exact != nil {
 		return exact
 	}
-	for i := range c.fields {
-		if bytes.EqualFold([]byte(c.fields[i].JSONName), name) {
-			return &c.fields[i]
+
+	i, match := jsontype.BestMatch(c.fields, func(f *field) string { return f.JSONName }, string(name))
+	if i < 0 {
+		return c.anyColumn
+	}
+	if match == jsontype.MatchesLetters {
+		for other := range row.members() {
+			if jsontype.MatchOf(c.fields[i].JSONName, string(other.text())) > match { // such as "id" beside "_id"
+				return nil
+			}
 		}
 	}
-	return c.anyColumn
+	return &c.fields[i]
 }

@@ -1,6 +1,7 @@
 package debezium
 
 import (
+	"errors"
 	"fmt"
 	"math"
 	"math/big"
@@ -48,11 +49,11 @@ func (t target) convertInstant(v value, s *schema) (value, error) {
 
 	n, err := strconv.ParseInt(string(v), 10, 64)
 	if err != nil {
-		return nil, fmt.Errorf("is %.40s, but its schema calls for an integer", v)
+		return nil, fmt.Errorf("is %s, but its schema calls for an integer", v.kind())
 	}
 	text, isRFC3339 := instantText(n, instantUnits[s.Name])
 	if t.kind == asTime && !isRFC3339 {
-		return nil, fmt.Errorf("is the %s %d, which is infinity or outside the years 0 to 9999; %s", s.Name, n, infinityRemedy)
+		return nil, fmt.Errorf("is an %s that is infinity or outside the years 0 to 9999; %s", s.Name, infinityRemedy)
 	}
 
 	// Stored keys have Debezium's number for all other such times, and another text would be another row.
@@ -96,7 +97,7 @@ func (t target) convertDuration(v value, s *schema) (value, error) {
 
 	n, err := strconv.ParseInt(string(v), 10, 64)
 	if err != nil {
-		return nil, fmt.Errorf("is %.40s, but its schema calls for an integer", v)
+		return nil, fmt.Errorf("is %s, but its schema calls for an integer", v.kind())
 	}
 	if n == math.MaxInt64 || n == math.MinInt64 {
 		return nil, fmt.Errorf("is an interval that is too long for Debezium's number; set the connector's interval.handling.mode to string, "+
@@ -108,8 +109,8 @@ func (t target) convertDuration(v value, s *schema) (value, error) {
 		return t.duration(d), nil
 	}
 	if !takesAnyLength {
-		return nil, fmt.Errorf("is the %s %d, which a time.Duration cannot hold; read it as a *big.Int, which gets the nanoseconds; %s",
-			s.Name, n, keepStoredRows)
+		return nil, fmt.Errorf("is an %s that a time.Duration cannot hold; read it as a *big.Int, which gets the nanoseconds; %s",
+			s.Name, keepStoredRows)
 	}
 	nanoseconds := new(big.Int).Mul(big.NewInt(n), big.NewInt(int64(unit)))
 	return t.literal(nanoseconds.String()), nil
@@ -121,11 +122,11 @@ func (t target) duration(d time.Duration) value { return t.literal(strconv.Forma
 func (t target) convertPlainTime(v value, s *schema) (value, error) {
 	switch {
 	case v.isNumber() && s == nil && !isFloatNumber(v, s):
-		return nil, t.missingUnitError(v)
+		return nil, t.missingUnitError()
 	case v.isNumber():
 		return nil, fmt.Errorf("is a number that the record does not call a time; %s", typeRemedy(v, s))
 	case !v.isString():
-		return nil, fmt.Errorf("is %.40s, which is not a time; %s", v, typeRemedy(v, s))
+		return nil, fmt.Errorf("is %s, which is not a time; %s", v.kind(), typeRemedy(v, s))
 	}
 
 	// With time.precision.mode=isostring, a date and a time of day end with Z. A time.Time reads the other texts itself.
@@ -142,7 +143,7 @@ func (t target) convertPlainTime(v value, s *schema) (value, error) {
 	return v, nil
 }
 
-func (t target) missingUnitError(v value) error {
+func (t target) missingUnitError() error {
 	remedy := "set the connector's time.precision.mode to isostring, " + orEnableSchemas
 	switch {
 	case t.isKey: // a setting of the connector would change the keys, and so move them
@@ -150,7 +151,7 @@ func (t target) missingUnitError(v value) error {
 	case t.kind == asDuration:
 		remedy += "; or read an interval, which that mode does not change, as an int64 of microseconds"
 	}
-	return fmt.Errorf("is %.40s, but the record has no schema with the unit of that time; %s", v, remedy)
+	return fmt.Errorf("is a number, but the record has no schema with the unit of that time; %s", remedy)
 }
 
 func (t target) convertTimeOfDay(text string) (value, error) {
@@ -160,7 +161,7 @@ func (t target) convertTimeOfDay(text string) (value, error) {
 
 	at, err := time.Parse(time.TimeOnly, text)
 	if err != nil {
-		return nil, fmt.Errorf("is %.40q, which is not a time of day in UTC; read it as a string", text)
+		return nil, errors.New("is not a time of day in UTC; read it as a string")
 	}
 	return t.duration(at.Sub(at.Truncate(day))), nil
 }

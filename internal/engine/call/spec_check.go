@@ -31,12 +31,9 @@ import (
 
 // Prepare validates the spec and applies its defaults.
 func (s *Spec) Prepare() error {
-	errs := []error{codecs.Check(s.Codec)}
+	errs := []error{codecs.Check(s.Codec), codecs.CheckLossless(s.Codec)}
 	invalid := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
 
-	if loss := codecs.CheckLossless(s.Codec); loss != nil && codecs.JSONStoresNothing(s.Codec.Type()) {
-		errs = append(errs, loss)
-	}
 	if s.Fold == nil && len(s.Folds)+len(s.Rekey) == 0 {
 		invalid("Fold: required")
 	}

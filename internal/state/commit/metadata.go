@@ -91,6 +91,7 @@ func (b *metadataBuilder) build(a *attemptResult, member wire.Member, isFinalCom
 	a.flowFields.CopyTo(&metadata)
 	if slices.ContainsFunc(a.progress, func(list format.Progress) bool { return len(list.Runs) > 0 }) {
 		metadata.ProgressRoom = b.cfg.ProgressRoom // a member that adds to the lists needs their limit
+		metadata.Fields = nil                      // the lists of an earlier release may leave no room
 	}
 	if metadata.Missing.Count > 0 {
 		metadata.Member = format.MemberHash(member.ID)

@@ -53,7 +53,7 @@ var (
 
 // New returns a state whose methods fail until Declare has succeeded.
 func New(module Module, name string, codec codecs.Untyped) *State {
-	return &State{Stored: pollloop.State{Name: name, Prefix: format.StatePrefix(name)}, module: module, codec: codec, err: errNotDeclared}
+	return &State{Stored: pollloop.State{Name: name, Prefix: format.StatePrefix(name), Codec: codec}, module: module, codec: codec, err: errNotDeclared}
 }
 
 // Declare checks the state, and adds it to all. codecCount is the number of codecs that the program has passed.
@@ -102,10 +102,7 @@ func checkCodec(codec codecs.Untyped, count int) error {
 	if count > 1 || codec == nil {
 		return errors.New("pass one codec, or none for JSON")
 	}
-	if loss := codecs.CheckLossless(codec); loss != nil && codecs.JSONStoresNothing(codec.Type()) {
-		return loss
-	}
-	return codecs.Check(codec)
+	return errors.Join(codecs.Check(codec), codecs.CheckLossless(codec))
 }
 
 // OnExpiry gives the state deadlines. fn may be nil.

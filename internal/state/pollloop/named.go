@@ -13,6 +13,7 @@ import (
 	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/state/pollloop/keyindex"
 	"github.com/kafkafence/persistence/internal/state/table"
+	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
 // This file reads and writes the values of named states. A value is a row of the table like any other, under a reserved key.
@@ -24,6 +25,7 @@ import (
 type State struct {
 	Name   string
 	Prefix string // from format.StatePrefix
+	Codec  codecs.Info
 	// Expire deletes a due value, and passes it to the program. It is nil unless the program has called OnExpiry.
 	Expire func(r *kgo.Record, id string) error
 }

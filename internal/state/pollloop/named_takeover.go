@@ -11,6 +11,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/state/commit"
 	"github.com/kafkafence/persistence/internal/state/table"
+	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
 // This file compares the program's named states with the stored ones, before an ownership's first call.
@@ -40,7 +41,7 @@ func (d *Declarations) HasDeadlines() bool {
 // IsEmpty reports whether the program has made no such call.
 func (d *Declarations) IsEmpty() bool { return len(d.States) == 0 && len(d.Dropped) == 0 }
 
-// openStates recovers the partition, refuses it if a state seems to have been renamed, and deletes the dropped states.
+// openStates recovers the partition, refuses it if a state seems to have been renamed or would lose a field, and deletes the dropped states.
 func (b *runnerBase) openStates(ctx context.Context) error {
 	t, declared := b.Tracker, &b.processor.Declarations
 	if declared.IsEmpty() {
@@ -52,6 +53,9 @@ func (b *runnerBase) openStates(ctx context.Context) error {
 	err := t.awaitLookups(ctx)
 	if err == nil {
 		err = b.checkNames(ctx, declared)
+	}
+	if err == nil {
+		err = b.checkFields(ctx, declared)
 	}
 	for _, name := range declared.Dropped {
 		if err == nil {
@@ -92,6 +96,44 @@ func (b *runnerBase) checkNames(ctx context.Context, declared *Declarations) err
 	}
 	b.Metadata.SetStates(hashes)
 	return nil
+}
+
+// checkFields ends the ownership if the program's types would erase a JSON field of a stored value.
+func (b *runnerBase) checkFields(ctx context.Context, declared *Declarations) error {
+	t := b.Tracker
+	program := make(map[string]codecs.Info)
+	for name, s := range declared.States {
+		program[name] = s.Codec
+	}
+	for _, name := range declared.Dropped {
+		program[name] = nil
+	}
+
+	scan := func(name string, visit func(key string, data []byte, version int) error) error {
+		return t.eachKey(ctx, format.StatePrefix(name), func(key string) error {
+			found := table.Copy{OmitsKey: true}
+			if _, err := t.readNewest([]byte(key), &found); err != nil || found.Value == nil {
+				return err
+			}
+
+			tag := format.LastHeader(found.OwnHeaders(), format.FlowCodec)
+			version, err := codecs.VersionOf(program[name], cmp.Or(string(tag), format.DefaultNamedCodec))
+			if err != nil {
+				return nil // a call that uses the value fails
+			}
+			if err := visit(string(format.OwnerOf([]byte(key))), found.Value, version); err != nil {
+				t.ownership.Terminate(t.ownership.FormatError(fmt.Errorf("state %q: %w", name, err)))
+				return t.ownership.ReleaseReason()
+			}
+			return nil
+		})
+	}
+
+	fields, err := codecs.CheckFields(b.Metadata.StoredFields(), program, scan)
+	if err == nil {
+		b.Metadata.SetStoredFields(fields)
+	}
+	return err
 }
 
 // storedStates returns the sorted names of the states that have values.

@@ -37,13 +37,10 @@ func Check(c Info) error {
 	return errors.Join(errs...)
 }
 
-// CheckLossless rejects a codec that would silently drop the state. Views do not need it, since they only decode.
+// CheckLossless rejects a codec that would silently drop a part of the state. Views do not need it, since they only decode.
 func CheckLossless(c Info) error {
-	if b, ok := unwrap(c).(olderWriter); ok {
-		return CheckLossless(b.newer())
-	}
-	if builtin := builtinOf(c); builtin != nil && builtin.jsonType != nil {
-		if err := checkJSON(builtin.jsonType); err != nil {
+	if b := jsonCodecOf(c); b != nil {
+		if err := checkJSON(b.jsonType); err != nil {
 			return fmt.Errorf("Codec: JSON: %w", err)
 		}
 	}

@@ -31,15 +31,11 @@ type Info interface {
 // JSONID is the ID of the codecs that JSON returns.
 const JSONID = "json"
 
-// JSON returns a codec that uses encoding/json, and upgrades the data of earlier versions.
+// JSON returns a codec that refuses a value which JSON would not restore, and upgrades the data of earlier versions.
 func JSON[S any](version int, upgrades ...Upgrade) Codec[S] {
 	t := reflect.TypeFor[S]()
-	c := newJSON[S](builtin{id: JSONID, version: version, upgrades: upgrades, jsonType: t}, exactjson.StandardFor(t))
-
-	// A program may make its keys with Encode, so that keeps the bytes of encoding/json.
-	c.encodeState = c.encode
-	c.encode = func(s S) ([]byte, error) { return json.Marshal(s) }
-	return c
+	_, stored := exactjson.For(t)
+	return newJSON[S](builtin{id: JSONID, version: version, upgrades: upgrades, jsonType: t}, stored.ForPrograms())
 }
 
 func newJSON[S any](b builtin, j JSONFunctions) *codec[S] {
@@ -67,16 +63,6 @@ type codec[S any] struct {
 	builtin
 	encode func(S) ([]byte, error)
 	decode func([]byte) (S, error)
-
-	encodeState func(S) ([]byte, error) // if it is set, it replaces encode in the state of a flow
-}
-
-// forFlowState returns the codec that encodes with encodeState, if that is set.
-func (c *codec[S]) forFlowState() Info {
-	if c.encodeState == nil {
-		return c
-	}
-	return &codec[S]{builtin: c.builtin, encode: c.encodeState, decode: c.decode}
 }
 
 func (c *codec[S]) Encode(s S) ([]byte, error) { return c.encode(s) }
@@ -168,13 +154,6 @@ func (b *writeOlderCodec[S]) withJSON(j JSONFunctions) Info {
 	return nil
 }
 
-func (b *writeOlderCodec[S]) forFlowState() Info {
-	if builtin, ok := b.Codec.(interface{ forFlowState() Info }); ok {
-		return &writeOlderCodec[S]{builtin.forFlowState().(Codec[S]), b.older}
-	}
-	return b
-}
-
 func (b *writeOlderCodec[S]) Encode(s S) ([]byte, error) {
 	if b.older == nil {
 		return b.Codec.Encode(s)
@@ -191,7 +170,10 @@ func (b *writeOlderCodec[S]) Encode(s S) ([]byte, error) {
 // That is the case if the user has passed a JSON codec's own Encode to WriteOlder.
 func mayHaveRewrittenRaw(c Info, state any, data []byte) bool {
 	b := builtinOf(c)
-	if b == nil || b.jsonType == nil || !exactjson.StandardFor(b.jsonType).HasRaw() {
+	if b == nil || b.jsonType == nil {
+		return false
+	}
+	if _, stored := exactjson.For(b.jsonType); !stored.HasRaw() {
 		return false
 	}
 

@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"encoding/binary"
 	"errors"
+
+	"github.com/kafkafence/persistence/internal/values/exactjson"
 )
 
 // This file has the optional methods of codecs whose schemas are kept outside their bytes, as in a schema registry.
@@ -67,8 +69,12 @@ func ForFlowState[C any](c C) C {
 	if g, ok := any(c).(interface{ GuardState() }); ok {
 		g.GuardState()
 	}
-	if builtin, ok := any(c).(interface{ forFlowState() Info }); ok {
-		return builtin.forFlowState().(C)
+
+	info, _ := any(c).(Info)
+	if b := jsonCodecOf(info); b != nil {
+		_, stored := exactjson.For(b.jsonType)
+		exact, _ := WithJSON(info, stored)
+		return exact.(C)
 	}
 	return c
 }

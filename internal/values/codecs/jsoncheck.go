@@ -1,6 +1,7 @@
 package codecs
 
 import (
+	"cmp"
 	"fmt"
 	"reflect"
 	"slices"
@@ -11,15 +12,9 @@ import (
 
 // This file finds types whose content encoding/json drops without an error.
 
-// checkJSON returns an error if a value of type t is or contains a struct of which nothing survives json.Marshal and
-// json.Unmarshal. Unexported fields beside exported ones pass, since they may be caches. Interfaces are not checked.
+// checkJSON returns an error if a value of type t is or contains a struct with a field that JSON drops.
+// Package exactjson checks the rest in each value, such as the content of an interface.
 func checkJSON(t reflect.Type) error { return visited{}.check(value{Type: t}, "State") }
-
-// JSONStoresNothing reports whether values of type t consist only of structs that checkJSON rejects. If checkJSON fails for another
-// type, the lost part may be a cache or otherwise not needed after a restart.
-func JSONStoresNothing(t reflect.Type) bool {
-	return checkJSON(t) != nil && !visited{}.survives(value{Type: t})
-}
 
 // value is a type in a position. json.Marshal calls pointer methods only on addressable values.
 type value struct {
@@ -29,15 +24,15 @@ type value struct {
 
 // marshals reports whether json.Marshal calls a method of v.
 func (v value) marshals() bool {
-	if jsontype.HasMarshaler(v.Type) {
+	if jsontype.CallsMarshaler(v.Type) {
 		return true
 	}
-	return v.addressable && jsontype.HasMarshaler(reflect.PointerTo(v.Type))
+	return v.addressable && jsontype.CallsMarshaler(reflect.PointerTo(v.Type))
 }
 
 // hasOwnFormat reports whether methods of v both write and read it. They are trusted to keep its data.
 func (v value) hasOwnFormat() bool {
-	return v.marshals() && jsontype.HasUnmarshaler(reflect.PointerTo(v.Type))
+	return v.marshals() && jsontype.CallsUnmarshaler(reflect.PointerTo(v.Type))
 }
 
 // element returns the content of a pointer, slice, array or map.
@@ -84,8 +79,7 @@ func (seen visited) check(v value, path string) error {
 	return nil
 }
 
-// checkStruct returns an error if JSON would lose all data of the struct v, or of a struct within it. A struct
-// of which at least one field is stored may drop others. path names v in the error.
+// checkStruct returns an error if JSON would lose a field of the struct v, or of a struct within it. path names v in the error.
 func (seen visited) checkStruct(v value, path string) error {
 	stored, dropped := fields(v)
 	for _, f := range stored {
@@ -93,16 +87,19 @@ func (seen visited) checkStruct(v value, path string) error {
 			return err
 		}
 	}
-	if len(stored) > 0 || !dropped {
-		return nil
-	}
 
-	// All data of the struct is lost. The remedy depends on the methods that it has.
 	pointer := reflect.PointerTo(v.Type)
+	_, isMessage := pointer.MethodByName("ProtoReflect") // its unexported fields are generated, and hold no data
+	mayRestoreField := len(stored) > 0 && jsontype.CallsUnmarshaler(pointer)
 	switch {
+	case dropped == "", isMessage, mayRestoreField:
+		return nil
+	case len(stored) > 0:
+		return fmt.Errorf("%s.%s is unexported, so a restart would lose it; export it, "+
+			"tag it `json:\"-\"` if it is a cache, or use another codec", path, dropped)
 	case v.marshals():
 		return fmt.Errorf("%s (%v) has only unexported fields, so it would not be restored; implement json.Unmarshaler", path, v.Type)
-	case jsontype.HasMarshaler(pointer):
+	case jsontype.CallsMarshaler(pointer):
 		return fmt.Errorf("%s (%v) would be stored as {}, because its marshal method has a pointer receiver; "+
 			"use %v, or a value receiver", path, v.Type, pointer)
 	}
@@ -110,34 +107,14 @@ func (seen visited) checkStruct(v value, path string) error {
 		"implement json.Marshaler and json.Unmarshaler, or tag fields that need not persist with `json:\"-\"`", path, v.Type)
 }
 
-// survives reports whether json.Unmarshal restores any data of v.
-func (seen visited) survives(v value) bool {
-	if seen[v] {
-		return false
-	}
-	seen[v] = true
-
-	if v.hasOwnFormat() {
-		return true
-	}
-	switch v.Type.Kind() {
-	case reflect.Pointer, reflect.Slice, reflect.Array, reflect.Map:
-		return seen.survives(v.element())
-	case reflect.Struct:
-		stored, _ := fields(v)
-		return slices.ContainsFunc(stored, func(f field) bool { return seen.survives(f.value) })
-	}
-	return true
-}
-
 type field struct {
 	value
 	name string
 }
 
-// fields returns the fields that encoding/json stores, including promoted ones, and whether it skips any data that is
+// fields returns the fields that encoding/json stores, including promoted ones, and the name of one that it skips although it is
 // not tagged to be skipped. A field that is a pointer is returned as its target.
-func fields(v value) (stored []field, dropped bool) {
+func fields(v value) (stored []field, dropped string) {
 	for _, f := range jsontype.Flatten(v.Type, hasNoData) {
 		switch f.Role {
 		case jsontype.Member:
@@ -145,7 +122,7 @@ func fields(v value) (stored []field, dropped bool) {
 			target := value{jsontype.Indirect(f.Type), addressable}
 			stored = append(stored, field{target, f.Name})
 		case jsontype.Dropped:
-			dropped = true
+			dropped = cmp.Or(dropped, f.Name)
 		}
 	}
 	return stored, dropped

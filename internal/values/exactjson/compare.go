@@ -53,7 +53,7 @@ func (c comparison) compare(before, after reflect.Value) *change {
 			return nil
 		}
 		if same, known := callEqual(before, after); known {
-			return c.changeUnless(same, before, after)
+			return c.changeUnless(same, before)
 		}
 
 		// The method decides what its unexported fields mean. It may write a set in any order, so the bytes
@@ -62,14 +62,14 @@ func (c comparison) compare(before, after reflect.Value) *change {
 		slices.Sort(a)
 		slices.Sort(b)
 		if !bytes.Equal(a, b) {
-			return c.changeUnless(false, before, after)
+			return c.changeUnless(false, before)
 		}
 	}
 
 	switch n.Kind() {
 	case reflect.Pointer:
 		if before.IsNil() || after.IsNil() {
-			return c.changeUnless(before.IsNil() == after.IsNil(), before, after)
+			return c.changeUnless(before.IsNil() == after.IsNil(), before)
 		}
 		return c.compare(before.Elem(), after.Elem())
 	case reflect.Interface:
@@ -84,7 +84,7 @@ func (c comparison) compare(before, after reflect.Value) *change {
 
 	bothNaN := !before.Equal(before) && !after.Equal(after)
 	isEmptyNumber := n.Type == numberType && before.IsZero() // written as 0
-	return c.changeUnless(before.Equal(after) || bothNaN || isEmptyNumber || isFloatError(before, after), before, after)
+	return c.changeUnless(before.Equal(after) || bothNaN || isEmptyNumber || isFloatError(before, after), before)
 }
 
 // isFloatError reports whether two floats differ only as 0.1+0.2 and 0.3 do. A type with fixed decimals removes that error.
@@ -92,8 +92,8 @@ func isFloatError(a, b reflect.Value) bool {
 	return a.CanFloat() && math.Abs(a.Float()-b.Float()) < max(1e-9, 1e-12*math.Abs(a.Float()))
 }
 
-// changeUnless returns the change from before to after, unless they are the same or the comparison ignores their type.
-func (c comparison) changeUnless(same bool, before, after reflect.Value) *change {
+// changeUnless returns a change of the value before, unless it has stayed the same or the comparison ignores its type.
+func (c comparison) changeUnless(same bool, before reflect.Value) *change {
 	if same {
 		return nil
 	}
@@ -101,13 +101,12 @@ func (c comparison) changeUnless(same bool, before, after reflect.Value) *change
 		return nil
 	}
 
-	what := fmt.Sprintf("(%v) would change from %.60s to %.60s", before.Type(), fmt.Sprint(before), fmt.Sprint(after))
-	return &change{what: what, remedy: matchMethods}
+	return &change{what: fmt.Sprintf("(%v) would change", before.Type()), remedy: matchMethods}
 }
 
 func isNumber(v reflect.Value) bool { return v.CanInt() || v.CanUint() || v.CanFloat() }
 
-// compareInterfaces accepts other dynamic types with the same JSON, such as a float64 for a small int.
+// compareInterfaces refuses another dynamic type, such as a float64 for an int, because a type assertion would fail after a restart.
 func (c comparison) compareInterfaces(before, after reflect.Value) *change {
 	if !before.IsNil() && !after.IsNil() && before.Elem().Type() == after.Elem().Type() {
 		return c.compare(before.Elem(), after.Elem())
@@ -115,22 +114,27 @@ func (c comparison) compareInterfaces(before, after reflect.Value) *change {
 	if lost := checkWritten(before, nodeOf(before.Type())); lost != nil {
 		return lost
 	}
-	document := func(v reflect.Value) (decoded any) {
-		external, _ := For(reflect.TypeFor[any]())
-		_ = external.Unmarshal(encode(v), &decoded) // a value without JSON compares as nil
-		return decoded
+
+	if c.onlyNumbers || (before.IsNil() && after.IsNil()) {
+		return nil
 	}
-	changed := c.changeUnless(reflect.DeepEqual(document(before), document(after)), before, after)
-	if changed != nil {
-		changed.remedy = "use a concrete type, or another codec"
+	return &change{
+		what:   fmt.Sprintf("(%v) would come back as %v", dynamicType(before), dynamicType(after)),
+		remedy: "use a concrete type, or another codec; an interface keeps only a float64, string, bool, []any or map[string]any",
 	}
-	return changed
+}
+
+func dynamicType(v reflect.Value) string {
+	if v.IsNil() {
+		return "nil"
+	}
+	return v.Elem().Type().String()
 }
 
 // compareElements returns the first difference between a slice, array or map and its decoded copy, or nil.
 func (c comparison) compareElements(before, after reflect.Value) *change {
 	if before.Len() != after.Len() {
-		return c.changeUnless(false, before, after)
+		return c.changeUnless(false, before)
 	}
 	var byEncoding map[string]reflect.Value // for keys that == does not recognize, such as times
 	for key, elem := range before.Seq2() {
@@ -146,7 +150,7 @@ func (c comparison) compareElements(before, after reflect.Value) *change {
 			}
 			otherKey, ok := byEncoding[string(encode(key))]
 			if !ok || c.compare(key, otherKey) != nil {
-				return c.changeUnless(false, before, after)
+				return c.changeUnless(false, before)
 			}
 			other = after.MapIndex(otherKey)
 		}
@@ -175,7 +179,7 @@ func (c comparison) compareFields(before, after reflect.Value, n *node) *change 
 		case countsUnexported && !c.onlyNumbers && !isEmpty(a):
 			isScalar := isNumber(a) || a.Kind() == reflect.String
 			isRestored := !isEmpty(b) && (!isScalar || a.Equal(b))
-			changed = c.changeUnless(isRestored, a, b)
+			changed = c.changeUnless(isRestored, a)
 		}
 		if changed == nil {
 			continue

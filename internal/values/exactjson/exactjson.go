@@ -31,18 +31,28 @@ type External struct {
 	isKey bool
 }
 
-// Stored is like External, for the values that a job reads back.
-type Stored struct{ root *node }
+// Stored is like External, for the values that the library reads back.
+type Stored struct {
+	root     *node
+	isPublic bool
+}
 
 // For returns the encodings of a type.
 func For(t reflect.Type) (External, Stored) {
 	root := nodeOf(t)
-	return External{root: root}, Stored{root}
+	return External{root: root}, Stored{root: root}
 }
 
 // ForKeys returns the encoding for the keys of records. It writes a json.RawMessage as encoding/json does, because other bytes
 // would be another key.
 func (e External) ForKeys() External { return External{root: e.root, isKey: true} }
+
+// ForPrograms returns the encoding for a program that calls a codec itself. It writes the bytes of json.Marshal, because they may be
+// a key. It may read any topic, and so refuses Kafka Connect's wrapper as External does.
+func (s Stored) ForPrograms() Stored { return Stored{root: s.root, isPublic: true} }
+
+// HasRaw reports whether the type is or contains a json.RawMessage.
+func (s Stored) HasRaw() bool { return s.root.hasRaw }
 
 func (e External) encode(value any) ([]byte, error) {
 	data, err := json.Marshal(value)
@@ -53,6 +63,10 @@ func (e External) encode(value any) ([]byte, error) {
 }
 
 func (s Stored) encode(value any) ([]byte, error) {
+	if s.isPublic {
+		return json.Marshal(value)
+	}
+
 	data, err := marshalShort(value)
 	if err != nil || !s.root.hasRaw { // an interface is never read back as a json.RawMessage
 		return data, err
@@ -74,14 +88,16 @@ func (e External) Marshal(value any) ([]byte, error) {
 
 // Unmarshal decodes into a pointer to a zero value. It differs from json.Unmarshal in these ways:
 //   - It skips a byte order mark.
-//   - A field's exact name wins over one in another letter case.
+//   - Names match without regard to "_" and "-" too, and the closest name wins; see jsontype.Match.
+//   - It fails if the fields of a struct are in Kafka Connect's wrapper.
+//   - Its errors quote no value.
 //   - In an interface, an integer that a float64 would change becomes a json.Number.
 //   - A string keeps the bytes of invalid text. If a method of the type would replace them, it fails.
 //   - It fails instead of turning the document null into a zero value.
 func (e External) Unmarshal(data []byte, target any) error {
 	data = bytes.TrimPrefix(data, byteOrderMark)
-	if e.root.quick.Decode(data, target) {
-		return nil
+	if err := e.root.checkWrapper(data); err != nil || e.root.quick.Decode(data, target) {
+		return err
 	}
 	return e.unmarshalUnusual(data, target)
 }
@@ -97,7 +113,7 @@ func (e External) unmarshalUnusual(data []byte, target any) error {
 
 // unmarshalExactly is json.Unmarshal, with corrections for what that gets wrong.
 func (e External) unmarshalExactly(data []byte, target any) error {
-	err := json.Unmarshal(data, target)
+	err := e.root.withoutValues(json.Unmarshal(data, target), data)
 	if err != nil && !json.Valid(data) {
 		return err
 	}
@@ -106,7 +122,7 @@ func (e External) unmarshalExactly(data []byte, target any) error {
 	}
 
 	// Look for what json.Unmarshal gets wrong: invalid text, binary keys, large integers in interfaces, and
-	// names that differ only in letter case. Without any of these, its result stands.
+	// names that are not exact. Without any of these, its result stands.
 	found := scan(data, e.root)
 	if len(found.edits) == 0 && !found.hasLargeInteger {
 		return err
@@ -123,7 +139,7 @@ func (e External) unmarshalExactly(data []byte, target any) error {
 	decoder := json.NewDecoder(bytes.NewReader(data))
 	decoder.UseNumber()
 	if err := decoder.Decode(target); err != nil {
-		return err
+		return e.root.withoutValues(err, data)
 	}
 	v.Set(afterUnmarshal.copyOf(v, e.root))
 	if (visited{}).hasString(v, func(s string) bool { return strings.HasPrefix(s, keyMarker) }) { // in an embedded type whose method is not promoted
@@ -159,6 +175,10 @@ func (e External) DecodeCanonical(data []byte) (value any, _ Canonical, err erro
 	quick := e.root.quick
 	var canonical []byte
 	value, err = decode(e.root, bytes.TrimPrefix(data, byteOrderMark), func(data []byte, target any) error {
+		if err := e.root.checkWrapper(data); err != nil {
+			return err
+		}
+
 		var ok bool
 		if canonical, ok = quick.DecodeCanonical(data, target); ok {
 			return nil
@@ -214,7 +234,7 @@ func (s Stored) Marshal(value any) ([]byte, error) {
 		if cause := checkWritten(before, s.root); cause != nil {
 			return nil, cause.errorFor(s.root.Type)
 		}
-		return nil, fmt.Errorf("%w this %v: it is written as %.100s, which cannot be read back: %w; %s", ErrChanged, s.root.Type, data, err, matchMethods)
+		return nil, fmt.Errorf("%w this %v: its JSON cannot be read back: %w; %s", ErrChanged, s.root.Type, err, matchMethods)
 	}
 	if reflect.DeepEqual(value, after.Elem().Interface()) {
 		return data, nil
@@ -227,9 +247,15 @@ func (s Stored) Marshal(value any) ([]byte, error) {
 
 // Unmarshal decodes a result of Marshal into a pointer to a zero value.
 func (s Stored) Unmarshal(data []byte, target any) error {
+	if s.isPublic {
+		if err := s.root.checkWrapper(data); err != nil {
+			return err
+		}
+	}
 	if s.root.quick.Decode(data, target) {
 		return nil
 	}
+
 	err := s.unmarshalUnusual(data, target)
 	if err == nil {
 		restoreRaw(bytes.TrimPrefix(data, byteOrderMark), target, s.root)
@@ -246,13 +272,14 @@ func (s Stored) unmarshalUnusual(data []byte, target any) error {
 		return External{root: s.root}.Unmarshal(data, target)
 	}
 
-	// json.Unmarshal has replaced the invalid text, whereas External keeps its bytes.
-	if err == nil && !isValidText(data) {
-		if exact := reflect.New(s.root.Type); (External{root: s.root}).Unmarshal(data, exact.Interface()) == nil { // or else a method has written it
+	// json.Unmarshal has replaced invalid text, or skipped a member in another spelling, whereas External reads both.
+	// If External fails, the result stands: a method has written that text, or an earlier release has stored that member unread.
+	if err == nil && (!isValidText(data) || scan(data, s.root).hasRenamed) {
+		if exact := reflect.New(s.root.Type); (External{root: s.root}).Unmarshal(data, exact.Interface()) == nil {
 			reflect.ValueOf(target).Elem().Set(exact.Elem())
 		}
 	}
-	return err
+	return s.root.withoutValues(err, data)
 }
 
 // readBack is Unmarshal for a format that the type's methods may not expect, so a panic becomes an error.

@@ -180,16 +180,3 @@ func (n *node) loses(object map[string]any, name string) bool {
 	delete(without, name)
 	return !n.unmarshals || reflect.DeepEqual(decode(object), decode(without))
 }
-
-// checkRewritten fails if a method that Go 1.26 ignored has written a document that would not restore the value. A state that was
-// read whole would otherwise be lost with its next change.
-func (n *node) checkRewritten(value any, data []byte) error {
-	hasSuchMethod := func(part *node) bool { return part.hasNewMarshaler } // a flow may leave other parts unstored, such as a cache
-	if lost := checkWrittenParts(reflect.ValueOf(value), n, hasSuchMethod); lost != nil {
-		return lost.errorFor(n.Type)
-	}
-	if err := json.Unmarshal(data, reflect.New(n.Type).Interface()); err != nil {
-		return fmt.Errorf("%w this %v: it is written as %.100s, which cannot be read back: %w; %s", ErrChanged, n.Type, data, err, matchMethods)
-	}
-	return nil
-}

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"reflect"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
@@ -35,20 +34,18 @@ type node struct {
 	elem *node // the element of a map, pointer, slice or array; nil for other kinds
 
 	// Only a struct has these.
-	fields          []field        // those that JSON has, including promoted ones
-	byName          map[string]int // indexes in fields, by the name in JSON
-	ambiguous       []field        // dropped, because they have the same name at the same depth
-	hasCaseVariants bool           // two field names differ only in letter case
-	isOpaque        bool           // a struct with only unexported fields
-	formerNames     []formerName   // the members that only Go 1.26 wrote
-	hasNewOption    bool           // a field has a tag option that Go 1.26 ignored
+	fields       []field        // those that JSON has, including promoted ones
+	byName       map[string]int // indexes in fields, by the name in JSON
+	ambiguous    []field        // dropped, because they have the same name at the same depth
+	isOpaque     bool           // a struct with only unexported fields
+	formerNames  []formerName   // the members that only Go 1.26 wrote
+	hasNewOption bool           // a field has a tag option that Go 1.26 ignored
 
 	// These depend on the parts of the type, so nodeOf sets them once all nodes exist.
-	isPlain         bool // every value survives, apart from invalid UTF-8 and omitted fields
-	hasRaw          bool // the type is or contains a json.RawMessage
-	hasInterface    bool // the type is or contains an interface
-	hasNewMarshaler bool // a part has a marshal method that Go 1.26 ignored, and whose result may not be read back
-	differsInGo126  bool // Go 1.26 stored a part differently
+	isPlain        bool // every value survives, apart from invalid UTF-8 and omitted fields
+	hasRaw         bool // the type is or contains a json.RawMessage
+	hasInterface   bool // the type is or contains an interface
+	differsInGo126 bool // Go 1.26 stored a part differently
 
 	// Only the results of nodeOf have these.
 	quick   *quickjson.Codec // the fast path; nil if package quickjson does not support the type
@@ -66,6 +63,7 @@ type field struct {
 	isKey bool
 
 	hasEmbedOption bool // its members are written in its place
+	isStrict       bool // it reads only its exact name
 }
 
 var nodes sync.Map // by reflect.Type
@@ -82,8 +80,7 @@ func nodeOf(t reflect.Type) *node {
 		n.isPlain = !n.needsChecks(map[*node]bool{})
 		n.hasRaw = n.contains(func(part *node) bool { return part.Type == rawType }, map[*node]bool{})
 		n.hasInterface = n.contains(func(part *node) bool { return part.Kind() == reflect.Interface }, map[*node]bool{})
-		n.hasNewMarshaler = n.contains((*node).hasMarshalerUnknownToGo126, map[*node]bool{})
-		n.differsInGo126 = n.hasNewMarshaler || n.contains((*node).hasTagUnknownToGo126, map[*node]bool{})
+		n.differsInGo126 = n.contains(func(part *node) bool { return part.hasMarshalerUnknownToGo126() || part.hasTagUnknownToGo126() }, map[*node]bool{})
 	}
 
 	root.quick = quickjson.For(t)
@@ -140,7 +137,6 @@ func (g graph) addFields(n *node) {
 	}
 
 	members := slices.Concat(n.fields, n.ambiguous)
-	n.hasCaseVariants = hasCaseVariants(members)
 	for f := range n.Type.Fields() {
 		if isEmbeddedMarshaler(f) {
 			n.embedsMarshaler = true
@@ -153,19 +149,9 @@ func (g graph) addFields(n *node) {
 }
 
 func (g graph) newField(f jsontype.Field) field {
-	hasEmbedOption := slices.Contains(jsontype.TagOf(f.StructField).Options, "embed")
-	return field{node: g.add(f.Type), name: f.JSONName, index: f.Index, isKey: isKey(f.StructField), hasEmbedOption: hasEmbedOption}
-}
-
-func hasCaseVariants(fields []field) bool {
-	for i, f := range fields {
-		for _, other := range fields[:i] {
-			if other.name != f.name && strings.EqualFold(other.name, f.name) {
-				return true
-			}
-		}
-	}
-	return false
+	options := jsontype.TagOf(f.StructField).Options
+	return field{node: g.add(f.Type), name: f.JSONName, index: f.Index, isKey: isKey(f.StructField),
+		hasEmbedOption: slices.Contains(options, "embed"), isStrict: slices.Contains(options, "case:strict")}
 }
 
 // isOmitted reports whether a field is not meant to be encoded.
@@ -238,22 +224,18 @@ func (n *node) mayPromoteRaw(v reflect.Value) bool {
 	return n.hasRaw && n.embedsMarshaler && n.marshalsItself(v) && v.CanInterface()
 }
 
-// findField returns the field into which json.Unmarshal decodes a member, or -1. It tries the likely one first.
-func (n *node) findField(name []byte, likely int) (i int, isExact bool) {
+// findField returns the field that reads a member, or -1. It tries the likely one first.
+func (n *node) findField(name []byte, likely int) (int, jsontype.Match) {
 	if likely < len(n.fields) && n.fields[likely].name == string(name) {
-		return likely, true
+		return likely, jsontype.MatchesExactly
 	}
-	text := string(name)
-	if likely < len(n.fields) && !n.hasCaseVariants && strings.EqualFold(n.fields[likely].name, text) {
-		return likely, false
+	if i, ok := n.byName[string(name)]; ok {
+		return i, jsontype.MatchesExactly
 	}
-	if i, ok := n.byName[text]; ok {
-		return i, true
+
+	i, match := jsontype.BestMatch(n.fields, func(f *field) string { return f.name }, string(name))
+	if i >= 0 && n.fields[i].isStrict {
+		return -1, jsontype.NoMatch
 	}
-	for i := range n.fields {
-		if strings.EqualFold(n.fields[i].name, text) {
-			return i, false
-		}
-	}
-	return -1, false
+	return i, match
 }

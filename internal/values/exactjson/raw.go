@@ -7,6 +7,8 @@ import (
 	"reflect"
 	"slices"
 	"strconv"
+
+	"github.com/kafkafence/persistence/internal/values/jsontype"
 )
 
 // This file keeps the bytes of a json.RawMessage. json.Marshal removes their white space, escapes HTML in them, and writes null
@@ -18,35 +20,6 @@ import (
 const rawMark = "\r\t\r\r \t\t\r"
 
 const whiteSpace = " \t\r\n"
-
-// Standard is encoding/json, except that it keeps each json.RawMessage as Stored does, and loses no value that Go 1.26 has
-// stored. It checks nothing else.
-type Standard struct{ root *node }
-
-func StandardFor(t reflect.Type) Standard { return Standard{nodeOf(t)} }
-
-// HasRaw reports whether the type is or contains a json.RawMessage.
-func (s Standard) HasRaw() bool { return s.root.hasRaw }
-
-func (s Standard) Marshal(value any) ([]byte, error) {
-	data, err := json.Marshal(value)
-	if err == nil && s.root.hasNewMarshaler {
-		err = s.root.checkRewritten(value, data)
-	}
-	if err != nil || !s.root.hasRaw {
-		return data, err
-	}
-	return rewriteRawMessages(data, value, true), nil
-}
-
-// Unmarshal decodes a result of Marshal into a pointer to a zero value.
-func (s Standard) Unmarshal(data []byte, target any) error {
-	err := json.Unmarshal(data, target)
-	if err == nil {
-		restoreRaw(data, target, s.root)
-	}
-	return s.root.checkDecoded(data, err)
-}
 
 // rewriteRawMessages corrects the document that encoding/json has written for a value. Only one that is read back gets marks.
 func rewriteRawMessages(data []byte, value any, isStored bool) []byte {
@@ -212,8 +185,8 @@ func (w *rawWalker) walkMap(v reflect.Value, n *node) {
 func (w *rawWalker) walkFields(v reflect.Value, n *node) {
 	previous := -1
 	for w.at++; w.nextToken() != '}'; {
-		i, isExact := n.findField(w.readName(), previous+1)
-		if !isExact || n.fields[i].hasEmbedOption {
+		i, match := n.findField(w.readName(), previous+1)
+		if match != jsontype.MatchesExactly || n.fields[i].hasEmbedOption {
 			w.skip()
 			continue
 		}

@@ -101,7 +101,7 @@ func methodLosesText(v reflect.Value, n *node) bool {
 
 	return EncoderLosesText(receiver, data, func() (any, error) {
 		decoded := reflect.New(n.Type).Interface()
-		return decoded, Stored{n}.readBack(data, decoded)
+		return decoded, Stored{root: n}.readBack(data, decoded)
 	})
 }
 

@@ -10,6 +10,8 @@ import (
 	"strconv"
 	"strings"
 	"unicode/utf8"
+
+	"github.com/kafkafence/persistence/internal/values/jsontype"
 )
 
 // This file finds the parts of a document that json.Unmarshal would misread.
@@ -21,6 +23,7 @@ type scanner struct {
 
 	edits           []edit
 	hasLargeInteger bool // in an interface
+	hasRenamed      bool // an edit gives a member the name of its field
 }
 
 // edit replaces a part of the document, or says why it cannot be read.
@@ -132,35 +135,45 @@ func (s *scanner) readString() (quoted []byte, isSimple bool) {
 	return rest[:i+1], bits < utf8.RuneSelf
 }
 
-// scanObject reads a JSON object that is decoded into the struct n. json.Unmarshal ignores letter case, so a member
-// "ID" could overwrite the value of the member "id". If a member has a field's exact name, scanObject therefore
-// adds edits that blank the members which match the field only in another case.
+// scanObject reads a JSON object that is decoded into the struct n, and makes json.Unmarshal follow jsontype.Match. It blanks a member
+// if another one matches the same field better, and renames a member that differs from its field in more than letter case.
 func (s *scanner) scanObject(n *node, inKey bool) {
-	type member struct{ field, start, end int }
+	type member struct {
+		field               int
+		match               jsontype.Match
+		start, nameEnd, end int
+	}
 	inexact := make([]member, 0, 16)
-	hasExact := make([]bool, len(n.fields))
+	best := make([]jsontype.Match, len(n.fields))
 	previous := -1
+
 	for s.at++; s.nextToken() != '}'; {
 		start := s.at
-		i, isExact := n.findField(s.readName(), previous+1)
+		i, match := n.findField(s.readName(), previous+1)
+		nameEnd := s.at
 		if i < 0 {
 			s.scanValue(nil, false)
 			continue
 		}
+
 		previous = i
 		earlier := len(s.edits)
 		s.scanValue(n.fields[i].node, inKey || n.fields[i].isKey)
 		nameRefusals(s.edits[earlier:], n.fields[i].name)
-		if isExact {
-			hasExact[i] = true
-		} else {
-			inexact = append(inexact, member{i, start, s.at})
+		best[i] = max(best[i], match)
+		if match != jsontype.MatchesExactly {
+			inexact = append(inexact, member{i, match, start, nameEnd, s.at})
 		}
 	}
 	s.at++
+
 	for _, m := range inexact {
-		if hasExact[m.field] {
+		switch {
+		case m.match < best[m.field]:
 			s.edits = append(s.edits, edit{start: m.start, end: m.end, text: `"":0`}) // no field has that name
+		case m.match == jsontype.MatchesLetters:
+			s.edits = append(s.edits, edit{start: m.start, end: m.nameEnd, text: string(quote([]byte(n.fields[m.field].name)))})
+			s.hasRenamed = true
 		}
 	}
 }
@@ -185,8 +198,8 @@ func (s *scanner) readName() []byte {
 }
 
 func (s *scanner) refuseText(start int) {
-	err := fmt.Errorf("the text %.60q at byte %d is not valid UTF-8 or has half a surrogate pair, and JSON would change it; "+
-		"read it as a json.RawMessage, or convert it in a Source.Codec from flow.NewCodec", bytes.Trim(s.data[start:s.at], `"`), start)
+	err := fmt.Errorf("the text at byte %d is not valid UTF-8 or has half a surrogate pair, and JSON would change it; "+
+		"read it as a json.RawMessage, or convert it in a Source.Codec from flow.NewCodec", start)
 	s.edits = append(s.edits, edit{start: start, end: s.at, err: err})
 }
 

@@ -12,12 +12,7 @@ import (
 
 // checkWritten returns the first part of v that json.Marshal has lost or misstated. A type's own marshal method is trusted.
 func checkWritten(v reflect.Value, n *node) *change {
-	return checkWrittenParts(v, n, func(part *node) bool { return !part.isPlain })
-}
-
-// checkWrittenParts is checkWritten for only the parts that selects accepts.
-func checkWrittenParts(v reflect.Value, n *node, selects func(*node) bool) *change {
-	if !selects(n) || v.IsZero() {
+	if n.isPlain || v.IsZero() {
 		return nil
 	}
 	if lost := checkFields(v, n); lost != nil || n.marshalsItself(v) {
@@ -25,7 +20,7 @@ func checkWrittenParts(v reflect.Value, n *node, selects func(*node) bool) *chan
 	}
 	if n.unmarshals { // it may read another format than it writes, but not the same format in other units
 		after := reflect.New(n.Type)
-		if (Stored{n}).readBack(encode(v), after.Interface()) == nil {
+		if (Stored{root: n}).readBack(encode(v), after.Interface()) == nil {
 			if changed := (comparison{seen: visited{}, onlyNumbers: true}).compare(v, after.Elem()); changed != nil {
 				return changed
 			}
@@ -33,19 +28,19 @@ func checkWrittenParts(v reflect.Value, n *node, selects func(*node) bool) *chan
 	}
 	switch n.Kind() {
 	case reflect.Interface:
-		return checkWrittenParts(v.Elem(), nodeOf(v.Elem().Type()), selects)
+		return checkWritten(v.Elem(), nodeOf(v.Elem().Type()))
 	case reflect.Pointer:
-		return checkWrittenParts(v.Elem(), n.elem, selects)
+		return checkWritten(v.Elem(), n.elem)
 	case reflect.Slice, reflect.Array, reflect.Map:
 		for _, elem := range v.Seq2() {
-			if changed := checkWrittenParts(elem, n.elem, selects); changed != nil {
+			if changed := checkWritten(elem, n.elem); changed != nil {
 				return changed.withPathPrefix("[]")
 			}
 		}
 	case reflect.Struct:
 		for _, f := range n.fields {
 			if part, err := v.FieldByIndexErr(f.index); err == nil {
-				if changed := checkWrittenParts(part, f.node, selects); changed != nil {
+				if changed := checkWritten(part, f.node); changed != nil {
 					return changed.withPathPrefix("." + f.name)
 				}
 			}

@@ -3,13 +3,13 @@
 // encoding/json.
 //
 // Invariant: where it succeeds, encoding/json does so with the same result, and has replaced no text and set no field twice.
+// Only names differ: they also match without regard to "_" and "-".
 package quickjson
 
 import (
 	"reflect"
 	"regexp"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/kafkafence/persistence/internal/values/jsontype"
@@ -226,14 +226,14 @@ func (all *codecs) addFields(c *Codec) bool {
 	return len(c.fields) <= maxFields
 }
 
-// findField returns the field with a name in any letter case, or -1. The search starts at the likely one.
+// findField returns the field with a name in any spelling that jsontype.Match accepts, or -1. The search starts at the likely one.
 func (c *Codec) findField(name []byte, likely int) int {
 	if likely < len(c.fields) && c.fields[likely].name == string(name) {
 		return likely
 	}
 	text := string(name)
 	for n := range c.fields {
-		if i := (likely + n) % len(c.fields); strings.EqualFold(c.fields[i].name, text) {
+		if i := (likely + n) % len(c.fields); jsontype.MatchOf(c.fields[i].name, text) != jsontype.NoMatch {
 			return i
 		}
 	}

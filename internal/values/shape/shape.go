@@ -1,5 +1,5 @@
 // Package shape describes the JSON documents that encoding/json writes for a Go type, so that a job can refuse a type
-// that loses data and notice when a stored type changes.
+// that loses data, and a deploy can be compared with the stored types.
 package shape
 
 import (

@@ -54,7 +54,9 @@ func Repartition(from Commits) format.Metadata {
 		next.Watermark = max(next.Watermark, m.Watermark)
 		next.RecoversKeys = next.RecoversKeys || m.RecoversKeys
 		next.HasLinks = next.HasLinks || m.HasLinks
+		next.Fields = append(next.Fields, m.Fields...)
 	}
+	next.Fields = slices.Compact(slices.Sorted(slices.Values(next.Fields)))
 	shortestQuiet(&next, from)
 	earliestTimerClock(&next, from)
 	earliestTickClock(&next, from)

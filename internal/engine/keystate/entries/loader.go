@@ -1,6 +1,7 @@
 package entries
 
 import (
+	"iter"
 	"unique"
 
 	"github.com/kafkafence/persistence"
@@ -72,6 +73,19 @@ func (l *Loader) Attach(key string, s *Set, checkTag func(string) error) error {
 		}
 	}
 	return nil
+}
+
+// Recovered yields the entries that Loader.Attach has put into the set.
+func (s *Set) Recovered() iter.Seq[Row] {
+	return func(yield func(Row) bool) {
+		for i := 0; s != nil && i < len(s.collections); i++ {
+			for subkey, v := range s.collections[i].base.From("") {
+				if !yield(Row{Subkey: subkey, Value: v.data, Tag: v.tag}) {
+					return
+				}
+			}
+		}
+	}
 }
 
 // Garbage returns the dropped collections whose cleanup is not finished.

@@ -40,6 +40,7 @@ func (f *Fields) Inherit(previous format.Metadata) {
 	f.current.backfill = previous.Backfill
 	f.current.hasLinks = previous.HasLinks
 	f.current.states = previous.States
+	f.current.fields = previous.Fields
 
 	f.committedTimers = previous.Timers
 	f.current.timers = previous.Timers
@@ -107,6 +108,22 @@ func (f *Fields) SetStates(hashes []string) {
 	defer f.mu.Unlock()
 	if !slices.Equal(f.current.states, hashes) {
 		f.current.states = hashes
+		f.current.changes++
+	}
+}
+
+// StoredFields returns format.Metadata.Fields, which must not be modified.
+func (f *Fields) StoredFields() []string {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.current.fields
+}
+
+func (f *Fields) SetStoredFields(summaries []string) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if !slices.Equal(f.current.fields, summaries) {
+		f.current.fields = summaries
 		f.current.changes++
 	}
 }
@@ -315,6 +332,7 @@ type Values struct {
 	missing  format.MissingRows
 	backfill format.Backfill
 	states   []string
+	fields   []string
 	changes  int  // counts those changes
 	isStaged bool // backfill is from Fields.StageBackfill
 
@@ -352,6 +370,7 @@ func (s *Values) CopyTo(m *format.Metadata) {
 	m.Backfill = s.backfill
 	m.HasLinks = s.hasLinks
 	m.States = s.states
+	m.Fields = s.fields
 }
 
 // CopyInputTo sets the fields of one input, for a commit of the given offset.

@@ -104,7 +104,7 @@ func (n *typeNode) explainValue(value any, path string, isQuoted bool) (explanat
 		}
 	case isObject && isMap && n.elem != nil:
 		for _, name := range slices.Sorted(maps.Keys(members)) {
-			try(n.elem, members[name], fmt.Sprintf("%s[%.40q]", path, name), false)
+			try(n.elem, members[name], path+"[]", false)
 		}
 	case isArray && !isMap && n.elem != nil:
 		for i, elem := range elems {
@@ -130,7 +130,22 @@ func (n *typeNode) explainLeaf(value any, path string, isQuoted bool) string {
 	if err == nil {
 		return ""
 	}
-	return fmt.Sprintf("; %s is %.60s, which a %v does not accept%s", path, data, n.typ, remedyFor(n.typ, value, isQuoted))
+	return fmt.Sprintf("; %s is %s that a %v does not accept%s", path, kindOf(value), n.typ, remedyFor(n.typ, value, isQuoted))
+}
+
+// kindOf describes a result of parse in an error, which must not quote it.
+func kindOf(value any) string {
+	switch value.(type) {
+	case object:
+		return "an object"
+	case []any:
+		return "an array"
+	case string:
+		return "a string"
+	case bool:
+		return "a boolean"
+	}
+	return "a number"
 }
 
 // remedyFor returns advice for the common reasons why t refuses a value.

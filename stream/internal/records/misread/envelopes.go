@@ -52,11 +52,7 @@ func (n *typeNode) checkEnvelope(members object, unread []string, read map[strin
 	problem := fmt.Sprintf("fields of %s stay empty, because documents have them in an envelope, under %.80q; %s",
 		n.name, strings.Join(path, "."), envelopeRemedy(n.name, path, hasChange))
 
-	// Only Kafka Connect's envelope is certain. Any other may just be another kind of event.
-	if _, hasSchema := members["schema"]; hasSchema && path[0] == "payload" {
-		return observation{wrong, problem + "; Kafka Connect adds \"payload\" unless schemas.enable is false"}
-	}
-	return observation{suspect, problem}
+	return observation{suspect, problem} // it may just be another kind of event
 }
 
 // envelopeRemedy says how to read the named type at a path. hasChange says that the document has Debezium's envelope.
@@ -242,7 +238,7 @@ func (n *typeNode) matchesObject(members object, outer *typeNode) bool {
 	for name, value := range members {
 		_, isObject := value.(object)
 		isPayload := isObject && (name == rowBeforeChange || slices.Contains(payloadNames, name))
-		isInner, isOuter := n.spelledLike(name) != nil, outer.fieldFor(name) != nil
+		isInner, isOuter := n.fieldFor(name) != nil, outer.fieldFor(name) != nil
 
 		switch {
 		case isInner && isOuter:

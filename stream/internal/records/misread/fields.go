@@ -56,7 +56,7 @@ func (e observations) addValue(n *typeNode, value any) {
 // itself, because a type may need only a part of its documents. It counts only if it explains why a field stays empty.
 func (e observations) addStruct(n *typeNode, members object) {
 	read, unread := e.addFields(n, members)
-	hasMisspelling := e.addMisspellings(n, members, unread, read)
+	hasUnexported := e.addUnexported(n, unread)
 
 	// These observations belong to one field, so that the other kinds of events in a topic, which never have it, cannot
 	// outweigh them.
@@ -80,7 +80,7 @@ func (e observations) addStruct(n *typeNode, members object) {
 		e.add(allFields, envelope)
 	case len(read) > 0:
 		e.add(allFields, observation{verdict: fits})
-	case len(unread) > 0 && !hasMisspelling: // a misspelling has its own observation, with a more exact remedy
+	case len(unread) > 0 && !hasUnexported: // an unexported field has its own observation, with a more exact remedy
 		e.add(allFields, n.checkUnreadObject(unread))
 	}
 }
@@ -103,26 +103,12 @@ func (e observations) addFields(n *typeNode, members object) (read map[string]an
 	return read, unread
 }
 
-// addMisspellings adds what it observes about the unread members that are spelled like a field, and reports whether there
-// are any.
-func (e observations) addMisspellings(n *typeNode, members object, unread []string, read map[string]any) (found bool) {
+// addUnexported adds the unexported fields that an unread member is meant for, and reports whether there are any.
+func (e observations) addUnexported(n *typeNode, unread []string) (found bool) {
 	for _, name := range unread {
-		f := n.spelledLike(name)
-		if f == nil {
-			continue
-		}
-		found = true
-
-		value, isRead := read[f.label]
-		if !isRead {
-			e.add(f.label, observation{wrong, f.misspellingProblem(name)})
-			continue
-		}
-
-		// Two names with different values mean different things, so the field is also right in a document that has only the
-		// other name. Equal values prove nothing, because a producer writes both names while it renames a field.
-		if !reflect.DeepEqual(value, members[name]) {
-			e.add(f.label, observation{verdict: intended})
+		if f := bestMatch(n.unexported, name); f != nil {
+			found = true
+			e.add(f.label, observation{wrong, fmt.Sprintf("%s stays empty, because it is not exported; export it, or tag it `json:\"-\"`", f.label)})
 		}
 	}
 	return found
@@ -131,15 +117,6 @@ func (e observations) addMisspellings(n *typeNode, members object, unread []stri
 // tagFor returns the tag with which the field reads a member. It keeps the field's options.
 func (f *field) tagFor(member string) string {
 	return strings.Join(append([]string{member}, jsontype.TagOf(f.StructField).Options...), ",")
-}
-
-// misspellingProblem returns the problem of a field that does not read the member.
-func (f *field) misspellingProblem(member string) string {
-	tag := f.tagFor(member)
-	if f.Role == jsontype.Dropped {
-		return fmt.Sprintf("%s stays empty, because it is not exported; export it with the tag `json:%q`, or tag it `json:\"-\"`", f.label, tag)
-	}
-	return fmt.Sprintf("%s stays empty, because documents call it %q; give it the tag `json:%q`", f.label, member, tag)
 }
 
 // checkUnreadObject judges a JSON object of which the struct reads no member at all. unread names the object's members.
@@ -254,12 +231,7 @@ func (e observations) addKey(n *typeNode, key []byte) {
 	}
 
 	own := observations{}
-	if isConnectEnvelope(members) && n.fieldFor("payload") == nil {
-		own.add(n.name+".*", observation{wrong, fmt.Sprintf("%s stays empty, because Kafka Connect has put its fields under \"payload\"; read the keys %s",
-			n.name, formatOfObject(key).decodingAdvice())})
-	} else {
-		own.addValue(n, members)
-	}
+	own.addValue(n, members)
 	if !own.hasProblem() { // any other problem has a more exact remedy
 		own.addMissingFields(n, members)
 	}

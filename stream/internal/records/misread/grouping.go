@@ -124,7 +124,7 @@ func (s *GroupSampler) fieldsOf(value []byte) []scalarField {
 	e := observations{}
 	e.addValue(s.root, members)
 	for _, observed := range e {
-		if observed.verdict == wrong { // such as a misspelling, whose report has a more exact remedy
+		if observed.verdict == wrong { // such as an unexported field, whose report has a more exact remedy
 			return nil
 		}
 	}

@@ -115,30 +115,12 @@ func (n *typeNode) hasRequiredField() bool {
 	return slices.ContainsFunc(n.fields, func(f field) bool { return !f.isOptional })
 }
 
-// fieldFor returns the field into which a member is decoded, or nil. Like encoding/json, it prefers the exact name to the first
-// that differs only in case.
-func (n *typeNode) fieldFor(member string) (found *field) {
-	for i := range n.fields {
-		f := &n.fields[i]
-		if f.JSONName == member {
-			return f
-		}
-		if found == nil && strings.EqualFold(f.JSONName, member) {
-			found = f
-		}
-	}
-	return found
-}
+// fieldFor returns the field into which a member is decoded, or nil.
+func (n *typeNode) fieldFor(member string) *field { return bestMatch(n.fields, member) }
 
-// spelledLike returns the field whose name differs from a member's at most in spelling, or nil.
-func (n *typeNode) spelledLike(member string) *field {
-	spelling := spellingOf(member)
-	for _, fields := range [][]field{n.fields, n.unexported} {
-		for i := range fields {
-			if fields[i].spelling == spelling {
-				return &fields[i]
-			}
-		}
+func bestMatch(fields []field, member string) *field {
+	if i, _ := jsontype.BestMatch(fields, func(f *field) string { return f.JSONName }, member); i >= 0 {
+		return &fields[i]
 	}
 	return nil
 }

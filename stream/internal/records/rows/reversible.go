@@ -28,9 +28,8 @@ func CheckReversible(add AddFunc, stays, leaves any) error {
 	if c.alike(reflect.ValueOf(want), reflect.ValueOf(got), 0) {
 		return nil
 	}
-	return fmt.Errorf("stream: add is not reversible: the sum of one row is %.200s, but %.200s after a second row was added and removed again; "+
-		"the sign -1 must undo the sign +1, so for a maximum or a set, count each value in a map",
-		fmt.Sprintf("%+v", want), fmt.Sprintf("%+v", got))
+	return fmt.Errorf("stream: add is not reversible: the %T of one row is another one after a second row was added and removed again; "+
+		"the sign -1 must undo the sign +1, so for a maximum or a set, count each value in a map", want)
 }
 
 // maxDepth ends the walk through a cyclic value.
