@@ -13,27 +13,27 @@ type Codec[S any] = persistence.Codec[S]
 // Upgrade migrates an encoded state from one schema version to the next.
 type Upgrade func(data []byte) ([]byte, error)
 
-// JSON returns a codec that uses encoding/json and writes the given schema version.
+// JSON returns a codec that writes the JSON of encoding/json, in the given schema version. It decodes names without regard
+// to letter case, "_" and "-", and prefers the exact name.
+//
+// A state comes back as it was, or is refused. [New] rejects a type with an unexported field; export the field, or tag it
+// `json:"-"` if it is a cache. Encoding fails for a value that JSON would change, such as an int in an interface or a
+// string that is not valid UTF-8.
 //
 // When a flow stores a state, a json.RawMessage in the state is preserved byte for byte, and a nil RawMessage
-// stays nil. This does not apply to a RawMessage that is held in an interface or written by your own
+// stays nil. This does not apply to a RawMessage that is written by your own
 // MarshalJSON method. Calling the codec's Encode method directly returns the output of json.Marshal, which
 // compacts a RawMessage, escapes HTML in it, and writes nil as null.
 //
 // # Schema evolution
 //
-// Increment the version whenever you add a field. Otherwise an older release, which does not know the field,
-// would drop it. If you only add fields, no upgrades are needed: data of older versions is decoded as it is.
-// For other changes, pass one [Upgrade] per version step, starting with the upgrade from version 1 to 2. See
+// Increment the version when you add or remove a field. That needs no upgrades: data of older versions is decoded as it is.
+// For other changes, such as a rename, pass one [Upgrade] per version step, starting with the upgrade from version 1 to 2. See
 // [WriteOlder] for rolling deployments.
 //
-// # Unexported fields
-//
-// Unexported fields are not stored, and [New] rejects a state type if none of its data would be stored.
-//
-// A nested struct loses its data too if it has no exported fields and does not marshal and unmarshal itself.
-// A state with a field of this kind is accepted, but every takeover logs a warning. Tag the field with
-// `json:"-"` if it does not need to persist. In the values of a collection, these structs are not allowed.
+// A member refuses a partition (see [persistence.StageRefused]) if its type lacks a field of the last owner's type, and a stored
+// value has that field set, unless the version and its upgrade allow for that. The check does not see inside a type that has
+// its own UnmarshalJSON, and needs the metadata of the group's last commit.
 func JSON[S any](version int, upgrades ...Upgrade) Codec[S] {
 	return codecs.JSON[S](version, internalUpgrades(upgrades)...)
 }
@@ -68,8 +68,8 @@ func internalUpgrades(upgrades []Upgrade) []codecs.Upgrade {
 // Deploy the second release once all members run the first. You can roll the second release back to the
 // first.
 //
-// If the new version only adds fields, pass nil for older. The state is then encoded by c, and older releases
-// drop the fields that they do not know, so folds should not set the new fields until the second release.
+// If the new version only adds fields, pass nil for older. The state is then encoded by c. Once a
+// fold has set a new JSON field, older releases refuse the partition.
 //
 // Otherwise, older must encode a state in the previous version, or return an error if the previous version
 // cannot represent the state. After an error, the state is written in c's version so that no data is lost,

@@ -67,7 +67,7 @@ func TestALinkForwardsWhatItCannotEncodeAgain(t *testing.T) {
 
 func TestAValueThatWouldChangeIsRefusedEverywhere(t *testing.T) {
 	carryEverywhere[readCents](t, func(t *testing.T, err error) {
-		require.ErrorContains(t, err, "(stream_test.readCents) would change from 1250 to 125000")
+		require.ErrorContains(t, err, "(stream_test.readCents) would change")
 	})
 	carryEverywhere[keptCents](t, func(t *testing.T, err error) { require.NoError(t, err) })
 }

@@ -43,13 +43,12 @@ type Health struct {
 // A member reports the following mistakes. A field counts as required unless it is a pointer or an interface,
 // or its tag has omitempty or omitzero.
 //
-//   - A field is spelled differently in the JSON or is not exported, or a JSON object has none of its struct's
-//     fields.
+//   - A field is not exported, or a JSON object has none of its struct's fields.
 //   - A required field is absent from all of the first 100 samples. The report suggests a similar name from the
 //     JSON, such as "amount_cents" for Cents.
 //   - A key of [By] or [Regroup], or a part of that key, is "" or 0 because a required field is null or
 //     missing.
-//   - The JSON has an envelope and the Go type does not, or the reverse. Kafka Connect, Debezium and
+//   - The JSON has an envelope and the Go type does not, or the reverse. Debezium and
 //     CloudEvents use envelopes, for example.
 //   - A field holds Debezium's placeholder for an unchanged value, or the type reads Debezium's deletions as
 //     empty rows.

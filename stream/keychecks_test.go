@@ -118,9 +118,8 @@ func TestKeysThatMissFieldsOfTheirTypeAreReported(t *testing.T) {
 			{`{"shopID":1,"shelf":""}`, nil, "", ""},
 			{`{"shopID":1,"shelf":"a","other":1}`, lenient, "", ""},
 			{`{"shopID":1}`, nil, "Shelf", "read a struct{ ShopID int64 `json:\"shopID\"` }"},
-			{`{"shop_id":1,"shelf":"a"}`, lenient, "ShopID", "`json:\"shop_id\"`"},
+			{`{"shop_id":1,"shelf":"a"}`, lenient, "", ""},
 			{`{"id":1}`, lenient, "*", "none of its fields"},
-			{`{"schema":{},"payload":{"shopID":1,"shelf":"a"}}`, lenient, "*", "debezium.Table"},
 		} {
 			d := newDriver(t, c.codec)
 			require.NoError(t, d.SendRecords(recordIn("in", c.key, `"row"`)))
@@ -134,6 +133,9 @@ func TestKeysThatMissFieldsOfTheirTypeAreReported(t *testing.T) {
 			require.Equal(t, "key stream_test.shelfKey."+c.field, misreads[0].Field)
 			require.Contains(t, misreads[0].Problem, c.want)
 		}
+
+		wrapped := recordIn("in", `{"schema":{},"payload":{"shopID":1,"shelf":"a"}}`, `"row"`)
+		require.ErrorContains(t, newDriver(t, lenient).SendRecords(wrapped), "key.converter.schemas.enable", name)
 	}
 }
 

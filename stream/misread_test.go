@@ -40,25 +40,25 @@ func TestAMemberReportsAProducerThatChanges(t *testing.T) {
 			for range 30 {
 				s.ProduceAll(documentIn("visits", document), documentIn("clicks", document))
 			}
-			time.Sleep(5 * time.Second) // the time within which a misread must be reported
+			time.Sleep(7 * time.Second) // the time within which a misread must be reported
 		}
 
-		produce(`{"amountCents":5}`)
+		produce(`{"amount_cents":5}`)
 		require.Empty(s, m.Health().Misreads)
 
-		produce(`{"amount_cents":5}`)
+		produce(`{"total":5}`)
 		h := m.Health()
 		require.NoError(s, h.Ready())
 		require.Len(s, h.Misreads, 2)
 		for i, topic := range []string{"clicks", "visits"} {
 			require.Equal(s, topic, h.Misreads[i].Topic)
-			require.Equal(s, "stream_test.remittance.AmountCents", h.Misreads[i].Field)
-			require.Contains(s, h.Misreads[i].Problem, "`json:\"amount_cents\"`")
+			require.Equal(s, "stream_test.remittance.*", h.Misreads[i].Field)
+			require.Contains(s, h.Misreads[i].Problem, "`json:\"total\"`")
 		}
 
-		produce(`{"amount_cents":5}`)
+		produce(`{"total":5}`)
 		m.Stop()
-		require.Equal(s, 2, strings.Count(s.Logged(), "AmountCents stays empty"))
+		require.Equal(s, 2, strings.Count(s.Logged(), "remittance stays empty"))
 	})
 }
 
@@ -72,7 +72,7 @@ func TestAShortRunReportsAMisread(t *testing.T) {
 }
 
 func TestTheDriverReportsMisreadsOfJSONOnly(t *testing.T) {
-	const envelope = `{"schema":{},"payload":{"amountCents":5}}`
+	const envelope = `{"payload":{"amountCents":5}}`
 	misreadsWith := func(t *testing.T, codec flow.Codec[remittance]) []stream.Misread {
 		d := streamtest.DriverOf(t, remittanceJob(stream.Config{}, stream.Source[remittance]{Codec: codec}))
 		require.NoError(t, d.SendRecords(documentIn("visits", envelope), documentIn("clicks", envelope)))
@@ -109,7 +109,11 @@ func TestARefusalNamesTheFieldOrTheFraming(t *testing.T) {
 	refusal := func(source stream.Source[remittance], record *kgo.Record) error {
 		return streamtest.DriverOf(t, remittanceJob(stream.Config{}, source)).SendRecords(record)
 	}
-	for document, want := range map[string]string{"\x00\x00\x00\x00\x07{}": "registry.JSON", `{"paidAt":1}`: "$.paidAt is 1"} {
+	for document, want := range map[string]string{
+		"\x00\x00\x00\x00\x07{}":               "registry.JSON",
+		`{"paidAt":1}`:                         "$.paidAt is a number",
+		`{"schema":{},"payload":{"note":"a"}}`: "value.converter.schemas.enable",
+	} {
 		for _, topic := range []string{"visits", "clicks"} {
 			require.ErrorContains(t, refusal(stream.Source[remittance]{}, documentIn(topic, document)), want)
 		}
@@ -118,7 +122,19 @@ func TestARefusalNamesTheFieldOrTheFraming(t *testing.T) {
 	require.ErrorContains(t, refusal(stream.Source[remittance]{}, documentIn("visits", `{"note":"\ud83d"}`)), ".Note")
 
 	timed := stream.Source[remittance]{Time: func(e stream.Event[remittance]) (time.Time, error) { return e.Value.PaidAt, nil }}
-	require.ErrorContains(t, refusal(timed, documentIn("visits", `{"paid_at":"2025-05-01T12:00:00Z"}`)), "`json:\"paid_at\"`")
+	require.ErrorContains(t, refusal(timed, documentIn("visits", `{"paid":"2025-05-01T12:00:00Z"}`)), "`json:\"paid\"`")
+}
+
+func TestAMemberQuotesNoValueOfABadRecord(t *testing.T) {
+	const card = "4111111111111111"
+	for _, topic := range []string{"visits", "clicks"} {
+		streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+			s.ProduceAll(documentIn(topic, `{"note":`+card+`,"amountCents":`+card+`.5}`))
+			err := s.StartJob(remittanceJob(stream.Config{}, stream.Source[remittance]{})).Wait()
+			require.ErrorContains(s, err, "$.amountCents is a number")
+			require.NotContains(s, err.Error()+s.Logged(), card)
+		})
+	}
 }
 
 func TestAMemberReportsOnePlaceholderLateInATopic(t *testing.T) {

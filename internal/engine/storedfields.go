@@ -20,7 +20,7 @@ func (d *driver) checkStoredFields(ctx context.Context) error {
 
 	program := map[string]codecs.Info{"": spec.Codec}
 	for _, c := range spec.Collections {
-		program[c.Map.Name()] = c.OwnCodec
+		program[c.Map.Name()] = c.OwnCodec()
 	}
 
 	scan := func(name string, visit func(key string, data []byte, version int) error) error {

@@ -117,7 +117,7 @@ func TestARecordThatIsNoChangeOfARowIsRefused(t *testing.T) {
 		"is an object":                     record("1", `[1]`),
 		"read Avro with debezium.Avro":     record("1", "\x00\x00\x00\x00\x01\x02"),
 		"is not one of Kafka Connect":      record("1", `{"schema":{"fields":1},"payload":{}}`),
-		"$.name is 1, which a string does": record("1", envelope("c", `{"name":1}`)),
+		"$.name is a number that a string": record("1", envelope("c", `{"name":1}`)),
 	} {
 		assert.ErrorContains(t, copying[int, product](t, stream.Config{}).SendRecords(r), want)
 	}
@@ -209,7 +209,7 @@ var refusals = []conversion{
 	{column[*big.Rat], withoutSchema(`"BNI="`), "TableTopic.NewestWins"},
 	{column[time.Time], withoutSchema(`19782`), "TableTopic.NewestWins"},
 
-	{column[int], withSchema(decimal(2), `"BNI="`), `column "c" is 12.34, which an integer cannot hold`},
+	{column[int], withSchema(decimal(2), `"BNI="`), `column "c" has a fraction, which an integer cannot hold`},
 	{column[[]byte], withSchema(decimal(2), `"BNI="`), "is a decimal"},
 	{column[float64], withSchema(decimal(1<<30), `"BNI="`), "must be an integer within"},
 	{column[float64], withSchema(decimal(2), `""`), "calls for a decimal"},
@@ -324,12 +324,12 @@ func TestAnOutputHasPlainKeysAndRows(t *testing.T) {
 	require.Equal(t, `{"name":"tea"}`, string(encoded))
 }
 
-func TestAMisspelledFieldIsReported(t *testing.T) {
+func TestAColumnInAnotherSpellingIsRead(t *testing.T) {
 	type order struct{ ID, CustomerID int }
 	d := copying[int, order](t, stream.Config{})
-	require.NoError(t, d.SendRecords(record(`{"id":1}`, envelope("c", `{"id":1,"customer_id":2}`))))
-	require.Len(t, d.Misreads(), 1)
-	require.Contains(t, d.Misreads()[0].Problem, "`json:\"customer_id\"`")
+	require.NoError(t, d.SendRecords(record(`{"id":1}`, envelope("c", `{"id":1,"_id":"no number","customer_id":"2"}`))))
+	require.Equal(t, []stream.Row[int, order]{{Key: 1, Value: &order{1, 2}}}, results[int, order](t, d))
+	require.Empty(t, d.Misreads())
 }
 
 func TestAFieldWithoutAColumnIsReported(t *testing.T) {
@@ -427,7 +427,7 @@ func TestAKeyThatCouldMergeRowsIsRefused(t *testing.T) {
 		{key[lineKey], `{"order_id":1,"line":2,"LINE":3}`, "must be the same"},
 		{key[lineKey], `{"order_id":1,"line":null}`, "is NULL"},
 		{key[lineKey], `1`, "single value"},
-		{key[struct{ OrderID int }], `{"order_id":1}`, "`json:\"order_id\"`"},
+		{key[struct{ Order int }], `{"order_id":1}`, "`json:\"order_id\"`"},
 	} {
 		_, err := c.decode(c.record)
 		assert.ErrorContains(t, err, c.want, c.record)

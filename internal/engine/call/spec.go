@@ -253,7 +253,7 @@ type Collection struct {
 	Check     func() error                  // validates the Map
 	KeyType   func() string                 // returns the name of the key type for format.EntryTag
 	VersionOf func(tag string) (int, error) // codecs.VersionOf for the tag of an entry
-	OwnCodec  codecs.Info                   // the Map's
+	OwnCodec  func() codecs.Info            // returns the Map's codec
 	Codec     codecs.Info                   // if not nil, a codec of the same type that replaces the Map's in this flow
 }
 

@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"github.com/twmb/franz-go/pkg/kgo"
 )
 
 type (
@@ -35,7 +34,7 @@ func TestJSONCheckAgreesWithRoundTrip(t *testing.T) {
 		struct{ hidden }{hidden{1}}, struct{ visible }{visible{1}}, struct{ v visible }{visible{1}}, struct{ H hidden }{hidden{1}},
 		seven, &seven, []big.Int{seven}, [1]big.Int{seven}, map[int]big.Int{1: seven}, struct{ B big.Int }{seven}, &struct{ B big.Int }{seven},
 		&struct{ Mu sync.Mutex }{}, struct{ _ int }{},
-		struct{ N, cache int }{1, 0},
+		struct{ N, cents int }{1, 2},
 		struct {
 			H hidden `json:"-"`
 		}{},
@@ -50,21 +49,5 @@ func TestJSONCheckAgreesWithRoundTrip(t *testing.T) {
 		survives := json.Unmarshal(data, back.Interface()) == nil && reflect.DeepEqual(v, back.Elem().Interface())
 		err = checkJSON(reflect.TypeOf(v))
 		require.Equal(t, survives, err == nil, "%T is stored as %s: %v", v, data, err)
-	}
-}
-
-func TestStoresNothingOnlyIfNoDataSurvives(t *testing.T) {
-	type chain struct {
-		Next *chain
-		H    hidden
-	}
-	for _, v := range []any{hidden{}, &hidden{}, []hidden{}, map[string]*hidden{}, writeOnly{}, big.Int{}, struct{ A, B hidden }{}, chain{}} {
-		require.True(t, JSONStoresNothing(reflect.TypeOf(v)), "%T", v)
-	}
-	for _, v := range []any{1, struct{}{}, tree{}, []*kgo.Record{}, struct {
-		Cache hidden
-		Since time.Time
-	}{}} {
-		require.False(t, JSONStoresNothing(reflect.TypeOf(v)), "%T", v)
 	}
 }

@@ -99,7 +99,10 @@ func TestAValueIsKeptOrRefused(t *testing.T) {
 		{value: map[netip.Addr]*big.Rat{netip.IPv6Loopback(): big.NewRat(2, 6)}},
 		{value: struct{ A, B *big.Int }{new(big.Int), big.NewInt(5)}},
 		{value: []big.Int{*big.NewInt(5)}},
-		{value: map[string]any{"n": 1, "o": order{2}, "f": 1e30, "nil": nil, "at": now}},
+		{value: map[string]any{"list": []any{"a", true}, "f": 1e30, "nil": nil}},
+		{map[string]any{"n": 1}, "", "$[] (int) would come back as float64"},
+		{[]any{order{2}}, "", "would come back as map"},
+		{[]any{now}, "", "would come back as string"},
 		{value: struct{ time.Time }{now}},
 		{value: struct {
 			A order
@@ -116,10 +119,10 @@ func TestAValueIsKeptOrRefused(t *testing.T) {
 			Raw   json.RawMessage
 			cache int
 		}{1, []int{}, errors.New("x"), json.RawMessage(`"\ufffd"`), 2}},
-		{struct{ Price cents }{1250}, "$.Price (exactjson.cents) would change from 1250 to 125000", "to 125000"},
-		{[]any{cents(1)}, "$[] (exactjson.cents)", "to 100"},
+		{struct{ Price cents }{1250}, "$.Price (exactjson.cents) would change", "would change"},
+		{[]any{cents(1)}, "$[] (exactjson.cents)", "would change"},
 		{seconds{now}, "", "cannot be read back"},
-		{rounded(1.23), "", "from 1.23 to 1.2"},
+		{rounded(1.23), "", "would change"},
 		{reading{now, 60}, "$.Watts would be lost", "$.Watts would be lost"},
 		{&struct{ reading }{reading{now, 60}}, "$.Watts would be lost", "give the embedded field a name"},
 		{struct {

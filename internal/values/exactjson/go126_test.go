@@ -66,10 +66,10 @@ type storedJSON interface {
 	Unmarshal(data []byte, target any) error
 }
 
-// storedEncodings returns the encodings of a value's type in flows and views, and in jobs.
+// storedEncodings returns the encodings of a value's type in views, and in states.
 func storedEncodings(value any) []storedJSON {
 	_, stored := For(reflect.TypeOf(value))
-	return []storedJSON{StandardFor(reflect.TypeOf(value)), stored}
+	return []storedJSON{stored.ForPrograms(), stored}
 }
 
 func unmarshalLike(value any, encoding storedJSON, data string) (any, error) {
@@ -203,13 +203,10 @@ func (s streamed) MarshalJSONTo(e *jsontext.Encoder) error {
 	return e.WriteToken(jsontext.Int(int64(s)))
 }
 
-func TestAMethodThatGo126IgnoredDoesNotMakeAFlowRefuseACache(t *testing.T) {
-	type cache struct{ hits int }
-	type state struct {
-		Sum   streamed
-		Cache cache
-	}
-	data, err := StandardFor(reflect.TypeFor[state]()).Marshal(state{7, cache{hits: 1}})
+func TestAMethodThatGo126IgnoredIsAcceptedIfItsResultIsReadBack(t *testing.T) {
+	type state struct{ Sum streamed }
+	_, stored := For(reflect.TypeFor[state]())
+	data, err := stored.Marshal(state{7})
 	require.NoError(t, err)
-	require.JSONEq(t, `{"Sum":7,"Cache":{}}`, string(data))
+	require.JSONEq(t, `{"Sum":7}`, string(data))
 }

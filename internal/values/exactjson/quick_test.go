@@ -2,6 +2,7 @@ package exactjson
 
 import (
 	"encoding/json"
+	jsonv2 "encoding/json/v2"
 	"fmt"
 	"math"
 	"math/rand/v2"
@@ -105,7 +106,7 @@ func requireSameAsComplete(t *testing.T, data []byte) (wasQuick bool) {
 		requireCanonicalOnlyIfSame(t, quick, data)
 		complete := *quick
 		complete.quick = nil
-		for _, unmarshal := range []func([]byte, any) error{json.Unmarshal, External{root: &complete}.Unmarshal, Stored{&complete}.Unmarshal} {
+		for _, unmarshal := range []func([]byte, any) error{unmarshalAnySpelling, External{root: &complete}.Unmarshal, Stored{root: &complete}.Unmarshal} {
 			want := reflect.New(quick.Type)
 			require.NoError(t, unmarshal(data, want.Interface()), "%q", data)
 			require.Equal(t, want.Interface(), got.Interface(), "%q", data)
@@ -113,6 +114,10 @@ func requireSameAsComplete(t *testing.T, data []byte) (wasQuick bool) {
 		}
 	}
 	return wasQuick
+}
+
+func unmarshalAnySpelling(data []byte, target any) error {
+	return jsonv2.Unmarshal(data, target, json.DefaultOptionsV1(), json.MatchCaseSensitiveDelimiter(false))
 }
 
 var stringLiteral = regexp.MustCompile(`"(\\.|[^"\\])*"`)

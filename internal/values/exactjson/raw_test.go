@@ -101,17 +101,12 @@ func TestRandomRawMessagesKeepTheirBytes(t *testing.T) {
 	for range 150 {
 		for _, value := range []any{g.raw(), new(g.raw()), []raw{g.raw()}, RawPart{g.raw()}, *g.places()} {
 			external, stored := For(reflect.TypeOf(value))
-			for _, format := range []interface {
-				Marshal(any) ([]byte, error)
-				Unmarshal([]byte, any) error
-			}{stored, StandardFor(reflect.TypeOf(value))} {
-				data, err := format.Marshal(value)
-				require.NoError(t, err)
-				got := reflect.New(reflect.TypeOf(value))
-				require.NoError(t, format.Unmarshal(data, got.Interface()))
-				require.Equal(t, value, got.Elem().Interface(), "%q", data)
-				requireSameMeaning(t, value, data)
-			}
+			data, err := stored.Marshal(value)
+			require.NoError(t, err)
+			got := reflect.New(reflect.TypeOf(value))
+			require.NoError(t, stored.Unmarshal(data, got.Interface()))
+			require.Equal(t, value, got.Elem().Interface(), "%q", data)
+			requireSameMeaning(t, value, data)
 
 			output, err := external.Marshal(value)
 			require.NoError(t, err)
@@ -159,7 +154,7 @@ func TestRawMessagesHaveTheseEncodings(t *testing.T) {
 		{[]raw{nil, raw("null"), raw("1\n")}, "[null,null,1\n]", "[|null,null,|1\n|]"},
 		{[]*raw{nil, new(raw("null"))}, `[null,null]`, `[null,|null|]`},
 		{embedding{signed}, `{"q": "a&b"}`, `{"q": "a&b"}`},
-		{map[string]any{"<": signed}, `{"\u003c":{"q": "a&b"}}`, `{"\u003c":{"q":"a\u0026b"}}`},
+		{map[string]any{"<": signed}, `{"\u003c":{"q": "a&b"}}`, ""}, // it would come back as a map
 	} {
 		external, stored := For(reflect.TypeOf(c.value))
 		data, err := external.Marshal(c.value)
@@ -167,7 +162,7 @@ func TestRawMessagesHaveTheseEncodings(t *testing.T) {
 		assert.Equal(t, c.external, string(data))
 
 		data, err = stored.Marshal(c.value)
-		require.NoError(t, err)
+		require.Equal(t, c.stored == "", err != nil, err)
 		assert.Equal(t, strings.ReplaceAll(c.stored, "|", "\r\t\r\r \t\t\r"), string(data))
 	}
 }

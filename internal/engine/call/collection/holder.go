@@ -36,5 +36,5 @@ func Declare(m Holder) call.Collection {
 		return call.Collection{}
 	}
 	d := DefinitionOf(m)
-	return call.Collection{Map: d, Check: d.Check, KeyType: d.KeyType, VersionOf: d.VersionOf, OwnCodec: d.codec}
+	return call.Collection{Map: d, Check: d.Check, KeyType: d.KeyType, VersionOf: d.VersionOf, OwnCodec: d.Codec}
 }

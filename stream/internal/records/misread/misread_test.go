@@ -34,15 +34,13 @@ type order struct {
 var orderType = reflect.TypeFor[order]()
 
 var documents = map[string]string{
-	`{"id":"a","amount_cents":5}`:                      "order.AmountCents stays empty, because documents call it \"amount_cents\"; give it the tag `json:\"amount_cents\"`",
-	"\ufeff" + `{"_id":"a"}`:                           "`json:\"_id\"`",
-	`{"lines":[{"unitPrice":1},{"unit-price":1}]}`:     "`json:\"unit-price,omitempty\"`",
-	`{"parent":{"byShop":{"a":{"UNIT_PRICE":1}}}}`:     "line.UnitPrice",
+	"\ufeff" + `{"_id":"a","amount_cents":5}`:          "",
+	`{"parent":{"byShop":{"a":{"PRICE":1}}}}`:          "line stays empty",
 	`{"private":{"a":1}}`:                              "order.Private.a stays empty, because it is not exported",
 	`{"private":{"b":1}}`:                              "no exported fields",
 	`{"number":"a","total":5}`:                         `none of its fields ["ID" "AmountCents"], but ["number" "total"]`,
 	`{"lines":[{"price":1}]}`:                          "line stays empty",
-	`{"schema":{},"payload":{"id":"a"}}`:               "schemas.enable",
+	`{"schema":{},"payload":{"id":"a"}}`:               `under "payload"`,
 	`{"payload":{"before":null,"after":{"id":"a"}}}`:   "struct{ Value struct{ Op string; Before, After *misread.order } `json:\"payload\"` }",
 	`{"id":"e","data":{"id":"a","amount_cents":5}}`:    `under "data"`,
 	`{"id":"a","refund":{"id":"r","amountCents":5}}`:   "",
@@ -73,8 +71,8 @@ func FuzzNoDocumentCausesAPanic(f *testing.F) {
 
 func TestDecodeErrorsAreExplained(t *testing.T) {
 	for document, want := range map[string]string{
-		`{"lines":[null,{"sent":1}]}`:                     `\$.lines\[1\].sent is 1,.*time.UnixMilli`,
-		`{"byShop":{"a":{"sent":"2025-05-01 12:00:00"}}}`: `\$.byShop\["a"\].sent .*time.Parse`,
+		`{"lines":[null,{"sent":1}]}`:                     `\$.lines\[1\].sent is a number .*time.UnixMilli`,
+		`{"byShop":{"a":{"sent":"2025-05-01 12:00:00"}}}`: `\$.byShop\[\].sent .*time.Parse`,
 		`{"count":"1","parent":{"amountCents":"5"}}`:      `\$.parent.amountCents .*read it as a json.Number`,
 		`{"lines":[{"sent":1746100800}]}`:                 `time.Unix\(n, 0\), because it seems to count seconds`,
 		`{"lines":[{"sent":1746100800000}]}`:              `time.UnixMilli, because`,
@@ -164,7 +162,7 @@ func decoderOf(t reflect.Type) func(*kgo.Record) any {
 
 // send takes a letter for each record and a dot for each second. It returns "!" for each second with a finding, and else ".".
 func (f *feed) send(script string) (alarms string) {
-	values := map[rune]string{'f': `{"id":"a"}`, 's': `{"x":1}`, 'w': `{"_id":"a"}`, 'b': `{"id":"a","_id":"a"}`, 'i': `{"id":"a","_id":"b"}`,
+	values := map[rune]string{'f': `{"id":"a"}`, 's': `{"x":1}`, 'w': `{"id":"a","private":{"a":1}}`,
 		'p': `{"id":"__debezium_unavailable_value"}`, 'u': `{"id":"a","unread":"__debezium_unavailable_value"}`}
 	for _, c := range script {
 		if c == '.' {
@@ -196,9 +194,6 @@ func TestWhenAMisreadIsReported(t *testing.T) {
 		"placeholders that have ended":   {"p" + times(".", 300) + "f.", times("!", 300) + "."},
 		"placeholders in another column": {times("u", 100) + ".", "."},
 		"one of two producers":           {"f.wf.f.", ".!!"},
-		"a corrected producer":           {"w" + times(".", 300) + "f.", times("!", 300) + "."},
-		"a field that is renamed":        {"b.w.", ".!"},
-		"two members with similar names": {"i.w.", ".."},
 	} {
 		synctest.Test(t, func(t *testing.T) { assert.Equal(t, c.want, newFeed().send(c.script), name) })
 	}
