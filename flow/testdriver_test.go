@@ -49,10 +49,13 @@ func addValue(_ context.Context, k *flow.Key[int], e *kgo.Record) error {
 }
 
 func TestDriverPassesEveryStateThroughTheCodec(t *testing.T) {
-	type state struct{ Stored, dropped int }
+	type state struct {
+		Stored  int
+		Dropped int `json:"-"`
+	}
 	increment := func(k *flow.Key[state]) error {
 		k.State.Stored++
-		k.State.dropped++
+		k.State.Dropped++
 		k.Emit(&kgo.Record{Topic: "out", Value: fmt.Append(nil, k.State)})
 		return nil
 	}

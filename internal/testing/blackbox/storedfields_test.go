@@ -65,7 +65,8 @@ func TestADeployThatWouldEraseAStoredFieldIsRefused(t *testing.T) {
 				var records int64
 				serve := func(start func(*kit.Env, ...persistence.Option) *processor, key, change string) {
 					t.Helper()
-					w.ProduceAll(&kgo.Record{Topic: w.Input, Key: []byte(key), Value: []byte(change)})
+					record := &kgo.Record{Topic: w.Input, Key: []byte(key), Value: []byte(change)}
+					require.NoError(t, w.Admin.ProduceSync(w.Ctx, record).FirstErr())
 					records++
 					p := start(w, storage...)
 					w.Eventually("the record is committed", func() bool { return w.Committed(0).Offset == records })

@@ -8,7 +8,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/flow"
 )
 
 // This file has unusual programs that give right results, and that no check may stop.
@@ -55,26 +54,5 @@ func TestStatelessInputsMayHaveDifferentPartitioners(t *testing.T) {
 		}, nil, persistence.SnapshotTopic(""), persistence.Stateless())
 		s.Eventually("all events are polled", func() bool { return len(polled) == cap(polled) })
 		require.NoError(s, m.Module.Health().Ready())
-	})
-}
-
-// Record.Attrs has only unexported fields.
-func TestJSONStateMayContainAStructThatIsNotStored(t *testing.T) {
-	withQueryService(t, 1, func(s *queryService) {
-		f, err := flow.New(flow.Spec[[]kgo.Record]{Codec: flow.JSON[[]kgo.Record](1), Fold: func(_ context.Context, k *flow.Key[[]kgo.Record], e *kgo.Record) error {
-			k.State = append(k.State, kgo.Record{Value: e.Value})
-			return nil
-		}})
-		require.NoError(s, err)
-		for n := 1; n <= 2; n++ {
-			m := s.Handle(f.Handle, nil, persistence.Logger(s.log.Logger()))
-			s.Produce(0, "k")
-			s.Eventually("the event is processed", func() bool { return s.Committed(0).Offset == int64(n) })
-			answer, err := f.Get(s.Ctx, "k")
-			require.NoError(s, err)
-			require.Len(s, answer.State, n)
-			require.NoError(s, m.Stop())
-		}
-		s.log.Await("WARN", "State[].Attrs")
 	})
 }

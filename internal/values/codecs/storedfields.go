@@ -55,9 +55,11 @@ func CheckFields(committed []string, program map[string]Info, scan ScanFunc) (ne
 				}
 			}
 
-			summary := fmt.Sprintf("%s%d.%s", prefix, c.version, layout.Summary(room))
-			next = append(next, summary)
-			room -= len(summary)
+			if entries := layout.Summary(room); entries != "" { // a type without fields has none to lose
+				summary := fmt.Sprintf("%s%d.%s", prefix, c.version, entries)
+				next = append(next, summary)
+				room -= len(summary)
+			}
 		}
 		committed = slices.DeleteFunc(committed, isOwn)
 	}
