@@ -1,11 +1,17 @@
 package registry_test
 
 import (
+	"context"
 	"encoding/json"
 	"fmt"
+	"log/slog"
+	"math/big"
+	"slices"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	decoder "github.com/twmb/avro"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -160,37 +166,127 @@ func TestARecordInAnAnyIsMarkedOnlyIfItsBranchWouldBeLost(t *testing.T) {
 	}
 
 	unknown := map[string]any{"cents": 5, "-type": "other.Withdrawal"}
-	require.ErrorContains(t, errorOf(codec.Encode(unknown)), `"other.Withdrawal", but is no record of that full name`)
+	require.ErrorContains(t, errorOf(codec.Encode(unknown)), "is no record of that full name")
 
 	byName := map[string]any{"bank.Withdrawal": map[string]any{"cents": 5}}
 	require.Equal(t, frame(0, withdrawal), must(codec.Encode(byName)))
 }
 
-func TestOnlyAValueWhoseBranchWouldChangeIsRefused(t *testing.T) {
-	const colorOrText = `[{"type":"enum","name":"Color","symbols":["RED"]},"string"]`
-	const dayOrTime = `[{"type":"int","logicalType":"date"},{"type":"long","logicalType":"timestamp-millis"}]`
-	reg, writes := registry.ForTests(), registry.Subject("out-value")
+const (
+	colorSchema = `{"type":"enum","name":"Color","symbols":["RED"]}`
+	dateSchema  = `{"type":"int","logicalType":"date"}`
+	milliSchema = `{"type":"long","logicalType":"timestamp-millis"}`
+	clockSchema = `{"type":"int","logicalType":"time-millis"}`
+	visitSchema = `{"type":"record","name":"Visit","fields":[{"name":"ID","type":"long"}]}`
+	viewSchema  = `{"type":"record","name":"View","fields":[{"name":"ID","type":"long"},{"name":"Page","type":"string"}]}`
+)
 
-	require.Equal(t, Amount{5}, must(avro.Codec[Amount](reg, transferSchema, writes).Decode(frame(0, deposit), 1)))
-	require.Equal(t, "RED", must(avro.Codec[any](reg, colorOrText, writes).Decode(frame(0, "\x02\x06RED"), 1)))
-	require.EqualValues(t, 5, must(avro.Codec[float64](reg, `["long","double"]`, writes).Decode(frame(0, "\x00\x0a"), 1)))
-	require.NoError(t, errorOf(avro.Codec[float64](reg, `["float","double"]`, writes).Decode(frame(0, "\x00\x00\x00\xc0\x7f"), 1)), "NaN")
+type pageView struct {
+	ID   int64
+	Page string
+}
 
-	for want, err := range map[string]error{
-		"a long, which its Go type would write again as a double":                  errorOf(avro.Codec[json.Number](reg, `["double","long"]`, writes).Decode(frame(0, "\x02"+varint(1<<53+1)), 1)),
-		"a bank.Withdrawal, which its Go type would write again as a bank.Deposit": errorOf(avro.Codec[Amount](reg, transferSchema, writes).Decode(frame(0, withdrawal), 1)),
-		"struct{ Color *string `avro:\"Color\"`; String *string":                   errorOf(avro.Codec[any](reg, colorOrText, writes).Decode(frame(0, "\x00\x00"), 1)),
-		"Long *time.Time": errorOf(avro.Codec[any](reg, dayOrTime, writes).Decode(frame(0, "\x02\x0a"), 1)),
+func unionOf(branches ...string) string { return "[" + strings.Join(branches, ",") + "]" }
+
+// refusedUses returns the uses in which a value cannot be written.
+func refusedUses[T any](t *testing.T, schema string, value T) string {
+	reg := registry.ForTests()
+	var refused []string
+	for use, codec := range map[string]flow.Codec[T]{
+		"key":   avro.Codec[T](reg, schema, registry.Subject("t-key")),
+		"state": codecs.ForStorage(avro.Codec[T](reg, schema)),
+		"value": avro.Codec[T](reg, schema, registry.Subject("t-value")),
 	} {
-		require.ErrorContains(t, err, want)
-		require.NotErrorIs(t, err, registry.ErrSetup)
+		if _, err := codec.Encode(value); err != nil {
+			require.ErrorIs(t, err, registry.ErrSetup)
+			require.ErrorContains(t, err, "declare the union as struct{")
+			refused = append(refused, use)
+		}
+	}
+	slices.Sort(refused)
+	return strings.Join(refused, " ")
+}
+
+func TestATypeThatFitsSeveralBranchesIsNotWritten(t *testing.T) {
+	const all = "key state value"
+	type times struct{ At []*time.Time }
+	now, dayOrInstant := time.Now(), unionOf(`"null"`, dateSchema, milliSchema)
+	nested := unionOf(`"long"`, recordOf(`At {"type":"array","items":`+dayOrInstant+`}`))
+
+	for name, test := range map[string]struct{ want, got string }{
+		"a time of day":        {all, refusedUses(t, dayOrInstant, &now)},
+		"within a branch":      {all, refusedUses(t, nested, times{})},
+		"a further field":      {all, refusedUses(t, unionOf(visitSchema, viewSchema), pageView{1, "home"})},
+		"a duration":           {all, refusedUses(t, unionOf(`"long"`, clockSchema), time.Microsecond)},
+		"a decimal":            {all, refusedUses(t, unionOf(`"string"`, decimalOf(4, 2)), big.NewRat(1, 2))},
+		"a number with text":   {all, refusedUses(t, `["long","string"]`, slog.LevelWarn)},
+		"a JSON number":        {all, refusedUses(t, `["double","long"]`, json.Number("1"))},
+		"times in an any":      {all, refusedUses[any](t, dayOrInstant, now)},
+		"maps in an any":       {all, refusedUses[any](t, unionOf(visitSchema, `{"type":"map","values":"long"}`), map[string]any{})},
+		"a UUID or a symbol":   {all, refusedUses(t, unionOf(colorSchema, `{"type":"string","logicalType":"uuid"}`), "RED")},
+		"equal records":        {"key value", refusedUses(t, transferSchema, Amount{5})},
+		"a symbol in an any":   {"key value", refusedUses[any](t, unionOf(colorSchema, `"string"`), "RED")},
+		"a symbol or a text":   {"value", refusedUses(t, unionOf(colorSchema, `"string"`), "RED")},
+		"records in an any":    {"key", refusedUses[any](t, transferSchema, map[string]any{"cents": 5})},
+		"a wider number":       {"", refusedUses(t, `["int","long"]`, int64(5))},
+		"one branch that fits": {"", refusedUses(t, `["long","string"]`, "5")},
+		"primitives in an any": {"key", refusedUses[any](t, `["long","double","bytes","string"]`, "5")},
+		"a union struct":       {"", refusedUses(t, transferSchema, Transfer{Deposit: &Amount{5}})},
+	} {
+		assert.Equal(t, test.want, test.got, name)
 	}
 }
 
-func TestAStoredValueWhoseBranchWouldChangeIsAWrongSetup(t *testing.T) {
-	reg := registry.ForTests()
+func keyBytes[K any](schema string, key K) string {
+	return string(must(avro.Codec[K](registry.ForTests(), schema, registry.Subject("t-key")).Encode(key))[5:])
+}
+
+// A failure means that the version of github.com/twmb/avro would move keys to other partitions.
+func TestTheBytesOfAKeyNeverChange(t *testing.T) {
+	type dayOrInstant struct {
+		Day     *time.Time `avro:"int"`
+		Instant *time.Time `avro:"long"`
+	}
+	secondDay := time.Date(1970, 1, 2, 0, 30, 0, 0, time.FixedZone("", 3600))
+
+	for name, test := range map[string]struct{ want, got string }{
+		"a record":         {"\x02\x02a", keyBytes(viewSchema, pageView{1, "a"})},
+		"a date":           {"\x02", keyBytes(dateSchema, secondDay)},
+		"a timestamp":      {varint(84_600_000), keyBytes(milliSchema, secondDay)},
+		"a decimal":        {"\x32", keyBytes(decimalOf(4, 2), big.NewRat(1, 2))},
+		"nullable":         {"\x02\x0a", keyBytes(`["null","long"]`, new(int64(5)))},
+		"a long":           {"\x02\x0a", keyBytes(`["int","long"]`, int64(5))},
+		"an int":           {"\x02\x0a", keyBytes(`["long","int"]`, int32(5))},
+		"no double":        {"\x02\x0a", keyBytes(`["double","long"]`, int64(5))},
+		"no text":          {"\x02\x0a", keyBytes(`["string","long"]`, int64(5))},
+		"a logical long":   {"\x02\x0a", keyBytes(unionOf(`"int"`, milliSchema), int64(5))},
+		"a logical int":    {"\x00\x0a", keyBytes(unionOf(dateSchema, `"long"`), int32(5))},
+		"no bytes":         {"\x02\x02A", keyBytes(`["bytes","string"]`, "A")},
+		"no symbol":        {"\x02\x06RED", keyBytes(unionOf(colorSchema, `"string"`), "RED")},
+		"a union's struct": {"\x00\x02", keyBytes(unionOf(dateSchema, milliSchema), dayOrInstant{Day: &secondDay})},
+	} {
+		assert.Equal(t, test.want, test.got, name)
+	}
+}
+
+func TestATypeThatFitsSeveralBranchesIsRead(t *testing.T) {
+	reg, dayOrInstant := registry.ForTests(), unionOf(dateSchema, milliSchema)
+	for payload, want := range map[string]time.Time{"\x00\x02": time.Unix(86400, 0), "\x02\x0a": time.UnixMilli(5)} {
+		for _, subject := range []string{"t-key", "t-value"} {
+			require.Equal(t, want.UTC(), must(avro.Codec[time.Time](reg, dayOrInstant, registry.Subject(subject)).Decode(frame(0, payload), 1)))
+		}
+	}
+
 	stored := must(codecs.ForStorage(avro.Codec[Transfer](reg, transferSchema)).Encode(Transfer{Withdrawal: &Amount{5}}))
-	require.ErrorIs(t, errorOf(codecs.ForStorage(avro.Codec[Amount](reg, transferSchema, registry.Subject("out-value"))).Decode(stored, 1)), registry.ErrSetup)
+	amounts := avro.Codec[Amount](reg, transferSchema, registry.Subject("t-value"))
+	require.Equal(t, Amount{5}, must(codecs.ForStorage(amounts).Decode(stored, 1)))
+	require.Equal(t, Amount{5}, must(amounts.Decode(frame(0, withdrawal), 1)))
+}
+
+func TestKeysOfTwoKindsDoNotBecomeOne(t *testing.T) {
+	keys := avro.Codec[Amount](registry.ForTests(), transferSchema, registry.Subject("t-key"))
+	require.Equal(t, Amount{5}, must(keys.Decode(frame(0, deposit), 1)))
+	require.ErrorContains(t, errorOf(keys.Decode(frame(0, withdrawal), 1)), "declare it as struct{ Deposit")
 }
 
 func TestAKindFromAnotherNamespaceIsNotTakenForOurs(t *testing.T) {
@@ -267,50 +363,35 @@ func TestAFieldMayHaveTheNameOfItsRecord(t *testing.T) {
 	require.EqualValues(t, 5, must(avro.Codec[*extended](reg, `[`+depositSchema+`,"null"]`, avro.Unchecked()).Decode(frame(0, deposit), 1)).Cents)
 }
 
-// passWithdrawal sends one through a job, and returns the job's error.
-func passWithdrawal[T any](schema string, rest func(values stream.Stream[T], output flow.Codec[T])) error {
-	job := stream.NewJob("j", stream.Config{})
-	values := stream.From(job, "in", stream.Source[T]{Codec: avro.Codec[T](registry.ForTests(), schema)})
-	rest(values, avro.Codec[T](registry.ForTests(), schema)) // an output may use another registry
-	return must(stream.NewTestDriver(job)).SendRecords(&kgo.Record{Topic: "in", Value: frame(0, withdrawal)})
-}
-
-func filter[T any](values stream.Stream[T], _ flow.Codec[T]) {
-	values.Filter(func(T) bool { return true }).To("out", nil, nil)
-}
-
-func link[T any](values stream.Stream[T], _ flow.Codec[T]) {
-	ignore := func(*stream.Key[string, bool, bool], stream.Event[T]) error { return nil }
-	stream.Fold("f", stream.By(values, func(T) string { return "k" }), ignore, nil).To("out", nil, nil)
-}
-
-func write[T any](values stream.Stream[T], output flow.Codec[T]) { values.To("out", output, nil) }
-
-func TestALostBranchIsRefusedOnlyIfTheProgramCouldChangeTheValue(t *testing.T) {
-	const remedy = "declare it as struct{ Deposit"
-	require.NoError(t, passWithdrawal(transferSchema, filter[Amount]))
-	require.NoError(t, passWithdrawal(transferSchema, link[Amount]))
-	require.ErrorContains(t, passWithdrawal(transferSchema, write[Amount]), remedy)
-
-	renamed := func(values stream.Stream[Amount], _ flow.Codec[Amount]) {
-		write(values, avro.Codec[Amount](registry.ForTests(), strings.ReplaceAll(transferSchema, "bank.", "bank.New")))
+func TestOnlyAProgramThatWouldWriteTheWrongBranchIsRefusedAtTheStart(t *testing.T) {
+	const remedy = "declare the union as struct{ Visit *Visit"
+	codec := avro.Codec[pageView](registry.ForTests(), unionOf(visitSchema, viewSchema))
+	describe := func(rest func(stream.Stream[pageView])) error {
+		job := stream.NewJob("j", stream.Config{})
+		rest(stream.From(job, "in", stream.Source[pageView]{Codec: codec}))
+		return errorOf(job.Describe())
 	}
-	require.ErrorContains(t, passWithdrawal(transferSchema, renamed), remedy)
+	plain := flow.JSON[pageView](1)
 
-	keys := avro.Codec[Amount](registry.ForTests(), transferSchema).(codecs.Framed).ForTopic("in", true)
-	require.ErrorContains(t, errorOf(keys.Decode(frame(0, withdrawal), 1)), remedy)
+	require.NoError(t, describe(func(views stream.Stream[pageView]) { views.ToWith("out", stream.Output[pageView]{Verbatim: true}) }))
+	require.NoError(t, describe(func(views stream.Stream[pageView]) { views.To("out", plain, nil) }))
+	require.NoError(t, errorOf(flow.NewView(flow.ViewConfig[pageView]{Topic: "in", Codec: codec})))
 
-	// As a Deposit, a value of this type loses its field.
-	type either struct {
-		In  int64 `avro:"in"`
-		Out int64 `avro:"out"`
+	for name, rest := range map[string]func(stream.Stream[pageView]){
+		"a value": func(views stream.Stream[pageView]) { views.To("out", codec, nil) },
+		"a key": func(views stream.Stream[pageView]) {
+			views.ToWith("out", stream.Output[pageView]{Codec: plain, EncodedKey: stream.EncodeKey(codec, func(v pageView) pageView { return v })})
+		},
+		"a table": func(views stream.Stream[pageView]) {
+			stream.Latest("last", stream.ByRecordKey(views.WithCodec(plain)), nil).To("out", codec)
+		},
+		"a link": func(views stream.Stream[pageView]) {
+			stream.Latest("last", stream.By(views, func(v pageView) string { return v.Page }), nil).To("out", plain)
+		},
+	} {
+		assert.ErrorContains(t, describe(rest), remedy, name)
 	}
-	schema := `[` + strings.Replace(depositSchema, "cents", "in", 1) + `,` + strings.Replace(withdrawalSchema, "cents", "out", 1) + `]`
-	require.NoError(t, passWithdrawal(schema, filter[either]))
-	require.ErrorContains(t, passWithdrawal(schema, link[either]), remedy)
 
-	codec := avro.Codec[either](registry.ForTests(), schema)
-	require.Equal(t, either{Out: 5}, must(codec.Decode(frame(0, withdrawal), 1)))
-	codecs.ForFlowState(codec)
-	require.ErrorContains(t, errorOf(codec.Decode(frame(0, withdrawal), 1)), remedy)
+	ignore := func(context.Context, *flow.Key[pageView], *kgo.Record) error { return nil }
+	require.ErrorContains(t, errorOf(flow.New(flow.Spec[pageView]{Codec: codec, Fold: ignore})), remedy)
 }

@@ -46,7 +46,7 @@ func TestADecimalIsRescaledUnlessItDoesNotFit(t *testing.T) {
 		"a negative scale":  {decimalOf(5, -2), decimalOf(9, 0), plus1280, "128000.0000", ""},
 		"no precision":      {decimalOf("null", `"2"`), decimalOf(9, 4), plus1280, "12.8000", ""},
 		"of old Connect":    {`{"type":"bytes","connect.name":"org.apache.kafka.connect.data.Decimal","connect.parameters":{"scale":"2"}}`, decimalOf(9, 4), plus1280, "12.8000", ""},
-		"too many digits":   {decimalOf(14, 2), decimalOf(3, 2), plus1280, "", "is 1280e-2, written as decimal(14,2), which does not fit decimal(3,2)"},
+		"too many digits":   {decimalOf(14, 2), decimalOf(3, 2), plus1280, "", "is a decimal(14,2) whose value does not fit decimal(3,2)"},
 		"needs rounding":    {decimalOf(12, 2), decimalOf(12, 0), plus1280, "", "raise the precision or scale"},
 		"an invalid scale":  {decimalOf(12, `"two"`), decimalOf(12, 0), plus1280, "", "scale is invalid"},
 		"a huge scale":      {decimalOf(12, 1<<30), decimalOf(12, 0), plus1280, "", "beyond 65536"},

@@ -140,10 +140,10 @@ func TestAViewReadsTheContextOfItsTopic(t *testing.T) {
 	})
 }
 
-// copying returns what a job makes of oneTwo, as the readers of its output see it.
+// copying returns what a job makes of oneTwo, as the readers of its output see it. Without an output codec, the job forwards it.
 func copying(codec flow.Codec[span], from, to string, output flow.Codec[span]) (span, error) {
 	job := stream.NewJob("j", stream.Config{})
-	stream.From(job, from, stream.Source[span]{Codec: codec}).To(to, output, nil)
+	stream.From(job, from, stream.Source[span]{Codec: codec}).ToWith(to, stream.Output[span]{Codec: output, Verbatim: output == nil})
 
 	d := must(stream.NewTestDriver(job))
 	if err := d.SendRecords(&kgo.Record{Topic: from, Value: oneTwo}); err != nil {
@@ -158,7 +158,7 @@ func TestAnIDIsNotForwardedIntoAnotherContext(t *testing.T) {
 	codec := avro.Codec[span](p.connect(), spanSchema)
 
 	require.Equal(t, span{2, 1}, must(copying(codec, "home", "no-subject", nil)))
-	require.ErrorContains(t, errorOf(copying(codec, "abroad", "copy", nil)), "pass a codec to To")
+	require.ErrorContains(t, errorOf(copying(codec, "abroad", "copy", nil)), "replace Output.Verbatim with a codec")
 	require.Equal(t, span{1, 2}, must(copying(codec, "abroad", "copy", codec)))
 }
 

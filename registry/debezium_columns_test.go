@@ -431,7 +431,7 @@ func TestAStoredAvroRowIsNotRefusedForItsMeaning(t *testing.T) {
 	f := newColumnFixture()
 	infinite := f.wideRow(columns["timestamp inf"])
 	codec := debezium.Avro[int64, cell[time.Time]](f.reg, `"long"`, rowOf(timestampMicros)).Codec
-	require.ErrorContains(t, errorOf(codec.Decode(infinite, 1)), "is infinity")
+	require.ErrorContains(t, errorOf(codec.Decode(infinite, 1)), "is infinite")
 
 	stored := must(codec.(codecs.Framed).Unframe(infinite))
 	require.Equal(t, time.UnixMicro(math.MaxInt64).UTC(), must(codecs.ForStorage(codec).Decode(stored, 1)).V)

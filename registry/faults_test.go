@@ -320,7 +320,7 @@ func TestManyUnknownIDsAreReportedWithTheirCauses(t *testing.T) {
 				c.CreateTopic("out")
 
 				job := stream.NewJob("j", stream.Config{DeadLetters: true})
-				stream.From(job, "in", stream.Source[int64]{Codec: avro.Codec[int64](p.connect(), `"long"`)}).To("out", nil, nil)
+				stream.From(job, "in", stream.Source[int64]{Codec: avro.Codec[int64](p.connect(), `"long"`)}).ToWith("out", stream.Output[int64]{Verbatim: true})
 				var log lockedLog
 				member := must(job.NewMember(persistence.Kafka(c.Kafka()...), persistence.Logger(slog.New(slog.NewTextHandler(&log, nil)))))
 				running := c.Start(func(ctx context.Context, _ ...persistence.Option) error { return member.Run(ctx) })

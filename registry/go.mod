@@ -4,12 +4,11 @@ go 1.27.0
 
 replace github.com/kafkafence/persistence => ..
 
-// twmb/avro stays at 1.11: version 1.12 writes some values in another branch of a union, which changes stored keys.
 require (
 	github.com/bufbuild/protocompile v0.14.1
 	github.com/kafkafence/persistence v0.0.0-20270109070745-3a4b473192f1
 	github.com/stretchr/testify v1.12.1
-	github.com/twmb/avro v1.11.0
+	github.com/twmb/avro v1.12.1
 	github.com/twmb/franz-go v1.22.6
 	github.com/twmb/franz-go/pkg/sr v1.10.1
 	google.golang.org/protobuf v1.36.12

@@ -498,7 +498,7 @@ func TestAForwardedRecordRegistersNothing(t *testing.T) {
 	codec := avro.Codec[Order](s.connect(), orderSchema, registry.Register())
 	job := stream.NewJob("j", stream.Config{})
 	orders := stream.From(job, "orders", stream.Source[Order]{Codec: codec})
-	orders.To("forwarded", nil, nil)
+	orders.ToWith("forwarded", stream.Output[Order]{Verbatim: true})
 	orders.To("encoded", codec, nil)
 
 	d := must(stream.NewTestDriver(job))

@@ -1,10 +1,12 @@
 package registry
 
 import (
-	"bytes"
 	"encoding/json"
+	jsonv2 "encoding/json/v2"
+	"errors"
 	"fmt"
 	"reflect"
+	"strings"
 
 	"github.com/twmb/franz-go/pkg/sr"
 
@@ -33,12 +35,12 @@ import (
 // The choice ignores nulls, limits on values, alternatives, references to other schemas, and types that
 // marshal themselves. If your versions differ in these respects, select a version with [Schema].
 //
-// # Warnings
+// # Fields that consumers would miss
 //
-// The codec warns once if consumers would miss a whole nested struct, or a field whose name differs from its
-// property only in case, "_" or "-". It also warns about a big.Rat or time.Time where the schema expects a
-// number; write decimals as json.Number. In a job, warnings go to the job's log and its Misreads. Elsewhere
-// they go to the default logger of log/slog.
+// The codec refuses to write, with [ErrSetup], if consumers of the chosen version would miss a whole nested
+// struct, or a field whose name differs from its property only in case, "_" or "-". The error names the tag to
+// add. The codec also refuses a big.Rat or time.Time where the schema expects a number; write decimals as
+// json.Number.
 //
 // Field names are not checked against patternProperties, or through a $ref that is not a path such as
 // "#/$defs/order".
@@ -88,15 +90,17 @@ func (f jsonFormat) Fit(schemas []sr.Schema) ([]byte, error) {
 	}
 
 	for _, finding := range findings { // a spelling can also be why the schema does not allow a field
-		misfit = fmt.Errorf("%w; %s", misfit, finding.Problem)
+		misfit = fmt.Errorf("%w; %s", misfit, finding)
 	}
 	return nil, misfit
 }
 
-func (f jsonFormat) Review(registered sr.Schema) []serde.Finding {
+func (f jsonFormat) Review(registered sr.Schema) error {
 	schema, _ := parseJSONSchema(registered.Schema) // a text that is no JSON has no findings
-	findings, _ := compareJSONNames(f.goType, schema)
-	return findings
+	if findings, _ := compareJSONNames(f.goType, schema); len(findings) > 0 {
+		return errors.New(strings.Join(findings, "; "))
+	}
+	return nil
 }
 
 func (f jsonFormat) Append(header []byte, value any) ([]byte, error) {
@@ -115,9 +119,9 @@ func (f jsonFormat) Decode(payload []byte, isKey bool) (any, error) {
 		return value, err
 	}
 
-	strict := json.NewDecoder(bytes.NewReader(payload))
-	strict.DisallowUnknownFields()
-	err = strict.Decode(reflect.New(f.goType).Interface())
+	// The names must match as they have above, without regard to case, "_" and "-".
+	err = jsonv2.Unmarshal(payload, reflect.New(f.goType).Interface(),
+		json.DefaultOptionsV1(), json.MatchCaseSensitiveDelimiter(false), jsonv2.RejectUnknownMembers(true))
 	if err != nil {
 		return nil, serde.Setupf("the key has more than a %v, so different keys could become one: %w; add it to the type", f.goType, err)
 	}

@@ -1,22 +1,16 @@
 package registry_test
 
 import (
-	"bytes"
-	"context"
 	"fmt"
-	"log/slog"
 	"math/big"
 	"runtime"
 	"strings"
-	"sync"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/sr"
 
-	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/registry"
 	"github.com/kafkafence/persistence/stream"
@@ -41,31 +35,6 @@ func (s *server) addJSON(subject string, firstID int, versions ...string) *serve
 		s.SeedSchema(subject, i+1, firstID+i, sr.Schema{Schema: text, Type: sr.TypeJSON})
 	}
 	return s
-}
-
-// logText is a log that a test can read while a member writes it.
-type logText struct {
-	mu   sync.Mutex
-	text strings.Builder
-}
-
-func (l *logText) Write(line []byte) (int, error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.text.WriteString(strings.ReplaceAll(string(line), `\"`, `"`))
-}
-
-func (l *logText) String() string {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.text.String()
-}
-
-func captureDefaultLog(t *testing.T) *logText {
-	log, earlier := new(logText), slog.Default()
-	slog.SetDefault(slog.New(slog.NewTextHandler(log, nil)))
-	t.Cleanup(func() { slog.SetDefault(earlier) })
-	return log
 }
 
 func encodeZero[T any](s *server, subject string) ([]byte, error) {
@@ -94,44 +63,43 @@ func TestTheNamesOfAJSONOutputAreComparedWithItsSchema(t *testing.T) {
 	const other = `{"properties":{"other":{}}}`
 
 	for name, test := range map[string]struct {
-		encode                    func(*server, string) ([]byte, error)
-		schema, refusal, reported string
+		encode          func(*server, string) ([]byte, error)
+		schema, refusal string
 	}{
-		"no property":             {encodeZero[sum], sumSchema, sumTag, ""},
-		"a fraction for a number": {encodeZero[money], `{"properties":{"Sum":{"oneOf":[{"type":"null"},{"type":"number"}]}}}`, "", "json.Number"},
-		"a fraction for a text":   {encodeZero[money], `{"properties":{"Sum":{"oneOf":[{"type":"number"},{"type":"string"}]}}}`, "", ""},
-		"no similar name":         {encodeZero[sum], other, `["other"]`, ""},
-		"closed":                  {encodeZero[bill], `{"additionalProperties":false,` + billSchema[1:], sumTag, ""},
-		"slice":                   {encodeZero[[]sum], `{"items":` + sumSchema + `}`, sumTag, ""},
-		"map":                     {encodeZero[map[string]*sum], `{"additionalProperties":` + sumSchema + `}`, sumTag, ""},
-		"reference":               {encodeZero[sum], `{"$ref":"#/$defs/s","$defs":{"s":` + sumSchema + `}}`, sumTag, ""},
-		"allOf":                   {encodeZero[sum], `{"allOf":[` + other + `,` + sumSchema + `]}`, sumTag, ""},
-		"nullable wrapper":        {encodeZero[wrapper], `{"properties":{"Sum":{"oneOf":[{"type":"null"},` + sumSchema + `]}}}`, sumTag, ""},
-		"only links":              {encodeZero[chain], `{"properties":{"Next":{"$ref":"#"},"total_cents":{}}}`, sumTag, ""},
+		"no property":             {encodeZero[sum], sumSchema, sumTag},
+		"a fraction for a number": {encodeZero[money], `{"properties":{"Sum":{"oneOf":[{"type":"null"},{"type":"number"}]}}}`, "json.Number"},
+		"a fraction for a text":   {encodeZero[money], `{"properties":{"Sum":{"oneOf":[{"type":"number"},{"type":"string"}]}}}`, ""},
+		"no similar name":         {encodeZero[sum], other, `["other"]`},
+		"closed":                  {encodeZero[bill], `{"additionalProperties":false,` + billSchema[1:], sumTag},
+		"slice":                   {encodeZero[[]sum], `{"items":` + sumSchema + `}`, sumTag},
+		"map":                     {encodeZero[map[string]*sum], `{"additionalProperties":` + sumSchema + `}`, sumTag},
+		"reference":               {encodeZero[sum], `{"$ref":"#/$defs/s","$defs":{"s":` + sumSchema + `}}`, sumTag},
+		"allOf":                   {encodeZero[sum], `{"allOf":[` + other + `,` + sumSchema + `]}`, sumTag},
+		"nullable wrapper":        {encodeZero[wrapper], `{"properties":{"Sum":{"oneOf":[{"type":"null"},` + sumSchema + `]}}}`, sumTag},
+		"only links":              {encodeZero[chain], `{"properties":{"Next":{"$ref":"#"},"total_cents":{}}}`, sumTag},
 
-		"letter case":       {encodeZero[sum], `{"properties":{"totalCents":{}}}`, "", "`json:\"totalCents\"`"},
-		"underscore":        {encodeZero[bill], billSchema, "", sumTag},
-		"hyphen":            {encodeZero[bill], `{"properties":{"id":{},"total-cents":{}}}`, "", "`json:\"total-cents\"`"},
-		"another part":      {encodeZero[bill], `{"allOf":[{"properties":{"id":{}}},` + sumSchema + `]}`, "", sumTag},
-		"nested":            {encodeZero[nested], nestedSchema(sumSchema), "", sumTag},
-		"nested, not alike": {encodeZero[nested], nestedSchema(other), "", `["other"]`},
-		"alternatives":      {encodeZero[sum], `{"oneOf":[{"type":"object"},` + sumSchema + `]}`, "", sumTag},
+		"letter case":       {encodeZero[sum], `{"properties":{"totalCents":{}}}`, "`json:\"totalCents\"`"},
+		"underscore":        {encodeZero[bill], billSchema, sumTag},
+		"hyphen":            {encodeZero[bill], `{"properties":{"id":{},"total-cents":{}}}`, "`json:\"total-cents\"`"},
+		"another part":      {encodeZero[bill], `{"allOf":[{"properties":{"id":{}}},` + sumSchema + `]}`, sumTag},
+		"nested":            {encodeZero[nested], nestedSchema(sumSchema), sumTag},
+		"nested, not alike": {encodeZero[nested], nestedSchema(other), `["other"]`},
+		"alternatives":      {encodeZero[sum], `{"oneOf":[{"type":"object"},` + sumSchema + `]}`, sumTag},
 
-		"extra field":         {encodeZero[bill], `{"properties":{"id":{},"other":{}}}`, "", ""},
-		"both spellings":      {encodeZero[bothSpellings], sumSchema, "", ""},
-		"no properties":       {encodeZero[sum], `{"type":"object"}`, "", ""},
-		"no fields":           {encodeZero[struct{}], sumSchema, "", ""},
-		"names from values":   {encodeZero[map[string]int], sumSchema, "", ""},
-		"pattern":             {encodeZero[sum], `{"properties":{"other":{}},"patternProperties":{"^(?!x)":{}}}`, "", ""},
-		"typed extras":        {encodeZero[sum], `{"properties":{"other":{}},"additionalProperties":{"type":"integer"}}`, "", ""},
-		"only required":       {encodeZero[sum], `{"properties":{"other":{}},"required":["TotalCents"]}`, "", ""},
-		"conditional":         {encodeZero[sum], `{"properties":{"other":{}},"if":{},"then":{"properties":{"TotalCents":{}}}}`, "", ""},
-		"another schema":      {encodeZero[sum], `{"allOf":[{"$ref":"base.json"},` + other + `]}`, "", ""},
-		"property in 2 parts": {encodeZero[wrapper], `{"allOf":[{"properties":{"Sum":` + other + `}},{"properties":{"Sum":{"properties":{"TotalCents":{}}}}}]}`, "", ""},
+		"extra field":         {encodeZero[bill], `{"properties":{"id":{},"other":{}}}`, ""},
+		"both spellings":      {encodeZero[bothSpellings], sumSchema, ""},
+		"no properties":       {encodeZero[sum], `{"type":"object"}`, ""},
+		"no fields":           {encodeZero[struct{}], sumSchema, ""},
+		"names from values":   {encodeZero[map[string]int], sumSchema, ""},
+		"pattern":             {encodeZero[sum], `{"properties":{"other":{}},"patternProperties":{"^(?!x)":{}}}`, ""},
+		"typed extras":        {encodeZero[sum], `{"properties":{"other":{}},"additionalProperties":{"type":"integer"}}`, ""},
+		"only required":       {encodeZero[sum], `{"properties":{"other":{}},"required":["TotalCents"]}`, ""},
+		"conditional":         {encodeZero[sum], `{"properties":{"other":{}},"if":{},"then":{"properties":{"TotalCents":{}}}}`, ""},
+		"another schema":      {encodeZero[sum], `{"allOf":[{"$ref":"base.json"},` + other + `]}`, ""},
+		"property in 2 parts": {encodeZero[wrapper], `{"allOf":[{"properties":{"Sum":` + other + `}},{"properties":{"Sum":{"properties":{"TotalCents":{}}}}}]}`, ""},
 	} {
 		for _, subject := range []string{"out-value", "out-key"} {
 			t.Run(name+" in "+subject, func(t *testing.T) {
-				log := captureDefaultLog(t)
 				_, err := test.encode(newServer().addJSON(subject, 10, test.schema), subject)
 				if test.refusal != "" {
 					require.ErrorIs(t, err, registry.ErrSetup)
@@ -140,19 +108,18 @@ func TestTheNamesOfAJSONOutputAreComparedWithItsSchema(t *testing.T) {
 				}
 
 				require.NoError(t, err)
-				require.Contains(t, log.String(), test.reported)
-				require.Equal(t, test.reported == "", log.String() == "", log.String())
 			})
 		}
 	}
 }
 
-func TestSpellingDoesNotChangeTheSchemaID(t *testing.T) {
-	const exact = `{"properties":{"id":{},"TotalCents":{}}}`
-	s := newServer().addJSON("out-key", 10, billSchema, exact).addJSON("out-value", 20, exact+" ", `{"title":"newer",`+billSchema[1:])
+func TestAMisspelledFieldDoesNotLeadToAnotherVersion(t *testing.T) {
+	const onlyID = `{"properties":{"id":{}}}`
+	s := newServer().addJSON("out-key", 10, billSchema, onlyID).addJSON("out-value", 20, onlyID+" ", `{"title":"newer",`+billSchema[1:])
 
-	require.True(t, bytes.HasPrefix(must(encodeZero[bill](s, "out-key")), frame(10, "")))
-	require.True(t, bytes.HasPrefix(must(encodeZero[bill](s, "out-value")), frame(21, "")))
+	require.ErrorContains(t, errorOf(encodeZero[bill](s, "out-key")), sumTag)
+	require.ErrorContains(t, errorOf(encodeZero[bill](s, "out-value")), sumTag)
+	require.NoError(t, errorOf(registry.JSON[bill](s.connect(), registry.Subject("out-key"), registry.Schema(onlyID)).Encode(bill{})))
 }
 
 func TestOnlyAValuePassesOverAVersionThatHidesIt(t *testing.T) {
@@ -164,65 +131,22 @@ func TestOnlyAValuePassesOverAVersionThatHidesIt(t *testing.T) {
 	require.ErrorContains(t, err, "registry.Schema")
 }
 
-func TestEncodeReportsAFieldOnce(t *testing.T) {
-	log := captureDefaultLog(t)
-	codec := registry.JSON[bill](newServer().addJSON("out", 10, billSchema).connect(), registry.Subject("out"))
-	for range 3 {
-		must(codec.Encode(bill{}))
-	}
-	require.Equal(t, 1, strings.Count(log.String(), sumTag))
+func TestATestWithoutAServerFindsAMisspelledField(t *testing.T) {
+	codec := registry.JSON[bill](registry.ForTests(), registry.Schema(billSchema))
+	require.ErrorContains(t, errorOf(codec.Encode(bill{})), sumTag)
 }
 
-func TestTheDriverReportsTheMisspelledFieldsOfOutputs(t *testing.T) {
-	s := newServer().addJSON("values-value", 10, billSchema)
-	for _, subject := range []string{"keys-key", "row-keys-key", "rows-value"} {
-		s.addJSON(subject, 10, billSchema)
-	}
-
-	for name, reg := range map[string]*registry.Registry{"a registry": s.connect(), "ForTests": registry.ForTests()} {
-		t.Run(name, func(t *testing.T) {
-			log := captureDefaultLog(t)
-			codec := registry.JSON[bill](reg, registry.Schema(billSchema))
-			same := func(b bill) bill { return b }
-			job := stream.NewJob("j", stream.Config{})
-			bills := stream.From(job, "in", stream.Source[bill]{})
-			bills.To("values", codec, nil)
-			bills.ToWith("keys", stream.Output[bill]{EncodedKey: stream.EncodeKey(codec, same)})
-			table := stream.Latest("latest", stream.By(bills, same), nil)
-			table.ToWith("row-keys", stream.TableTopic[bill, bill]{KeyCodec: codec})
-			table.ToWith("rows", stream.TableTopic[bill, bill]{KeyCodec: flow.JSON[bill](1), Codec: codec})
-
-			d := must(stream.NewTestDriver(job))
-			require.NoError(t, stream.Send(d, "in", bill{"a", 1}, bill{"b", 2}))
-
-			var topics []string
-			for _, m := range d.Misreads() {
-				require.Equal(t, "registry_test.bill.TotalCents", m.Field)
-				require.Contains(t, m.Problem, sumTag)
-				topics = append(topics, m.Topic)
-			}
-			require.Equal(t, []string{"keys", "row-keys", "rows", "values"}, topics)
-			require.Equal(t, len(topics), strings.Count(log.String(), sumTag))
-		})
-	}
-}
-
-func TestAMemberReportsTheMisspelledFieldOfAnOutput(t *testing.T) {
+func TestAMisspelledFieldStopsAJobBeforeItsFirstOutput(t *testing.T) {
 	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
 		c.CreateTable("in", &kgo.Record{Key: []byte("a"), Value: []byte(`{"id":"a","TotalCents":5}`)})
 		c.CreateTable("out")
-		job := stream.NewJob("j", stream.Config{})
+		job := stream.NewJob("j", stream.Config{DeadLetters: true, Bounded: true})
 		codec := registry.JSON[bill](newServer().addJSON("out-value", 10, billSchema).connect())
 		stream.From(job, "in", stream.Source[bill]{}).To("out", codec, nil)
 
-		log := new(logText)
-		member := must(job.NewMember(persistence.Kafka(c.Kafka()...), persistence.Logger(slog.New(slog.NewTextHandler(log, nil)))))
-		running := c.Start(func(ctx context.Context, _ ...persistence.Option) error { return member.Run(ctx) })
-		awaitLast(c, "out", string(frame(10, `{"id":"a","TotalCents":5}`)))
-
-		require.Len(t, member.Health().Misreads, 1)
-		require.Contains(t, log.String(), sumTag)
-		require.NoError(t, running.Stop())
+		require.ErrorContains(t, start(c, job).Wait(), sumTag)
+		require.Empty(t, c.Read("out"))
+		require.Empty(t, c.Read("j.dead-letters"))
 	})
 }
 

@@ -11,15 +11,14 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence/internal/values/jsontype"
-	"github.com/kafkafence/persistence/registry/internal/serde"
 )
 
 // This file finds the fields that are valid under a JSON Schema, but lost to readers that take only the properties that it lists, as
 // Kafka Connect and ksqlDB do.
 
-// compareJSONNames returns the fields of t that readers miss. isVisible is false if they surely find none of its values, even if
+// compareJSONNames describes the fields of t that readers miss. isVisible is false if they surely find none of its values, even if
 // they ignore letter case.
-func compareJSONNames(t reflect.Type, s *jsonSchema) (findings []serde.Finding, isVisible bool) {
+func compareJSONNames(t reflect.Type, s *jsonSchema) (findings []string, isVisible bool) {
 	n := jsonNames{fields: map[reflect.Type][]*jsonPlace{}}
 	root := n.newPlace(t)
 	root.apply(s)
@@ -170,7 +169,7 @@ const maxQuotedNames = 10
 // findings returns the problems that readers of the schema would have with this struct: a field that is
 // spelled differently from its property, a field that is written as a string where the schema has another
 // type, or no matching property at all.
-func (p *jsonPlace) findings() (findings []serde.Finding) {
+func (p *jsonPlace) findings() (findings []string) {
 	names := slices.Sorted(maps.Keys(p.propertyNames))
 	unwritten := map[string]string{} // the properties that no field has exactly, by their spelling
 	for _, name := range names {
@@ -184,14 +183,14 @@ func (p *jsonPlace) findings() (findings []serde.Finding) {
 		if isSimilar && !p.propertyNames[field.jsonName] {
 			name := fmt.Sprintf("%v.%s", p.goType, field.goName)
 			problem := fmt.Sprintf("%s is written as %q, but the schema has %q; add the tag `json:%[3]q`", name, field.jsonName, property)
-			findings = append(findings, serde.Finding{Field: name, Problem: problem})
+			findings = append(findings, problem)
 		}
 
 		if field.refusesText && marshalsAsText(field.goType) {
 			name := fmt.Sprintf("%v.%s", p.goType, field.goName)
 			problem := fmt.Sprintf("%s is a %v, which is written as a string, but the schema has another type; convert it, "+
 				"such as a big.Rat to a json.Number with FloatString, or a time to an int64 with UnixMilli", name, field.goType)
-			findings = append(findings, serde.Finding{Field: name, Problem: problem})
+			findings = append(findings, problem)
 		}
 	}
 
@@ -199,7 +198,7 @@ func (p *jsonPlace) findings() (findings []serde.Finding) {
 	if hasNoProperty && findings == nil {
 		problem := fmt.Sprintf("%v has none of the schema's properties, such as %q; add tags such as `json:%q` to its fields",
 			p.goType, names[:min(len(names), maxQuotedNames)], names[0])
-		findings = append(findings, serde.Finding{Field: fmt.Sprintf("%v.*", p.goType), Problem: problem})
+		findings = append(findings, problem)
 	}
 	return findings
 }

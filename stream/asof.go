@@ -9,6 +9,10 @@ import (
 // an order with the price at the time of the order. The valid row is the last row in table whose time is not
 // after the event's time. If there is no valid row, Right is nil. Results have the event's time and headers.
 //
+// The table cannot come from a [Fold] that has [AnyOrder] and a state other than struct{}, because the result
+// with the newest time need not have the fold's latest state. The exception is a fold that directly reads one
+// source without [Source.Grace] or [Source.Wait].
+//
 // deleted reports whether a row deletes its key, and may be nil. See [Fold] for the rules for name.
 //
 // An event waits until event time has passed it on both sides. If a side can be quiet, such as a table that

@@ -223,14 +223,12 @@ func TestAFilterKeepsHalfAnEmojiAndOnRequestAllBytes(t *testing.T) {
 	})
 }
 
-func TestAMessageThatIsWrittenAsJSONIsReported(t *testing.T) {
-	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
-		j := stream.NewJob("j", stream.Config{Bounded: true})
-		in := stream.ByRecordKey(protoTextsOf(j, "visits"))
-		stream.AsOf("a", in, in, nil).To("out", nil, nil)
-		require.NoError(s, s.StartJob(j).Wait())
-		require.Contains(s, s.Logged(), "writes a Protobuf message with encoding/json")
-	})
+func TestAMessageIsNotWrittenAsJSONByDefault(t *testing.T) {
+	j := stream.NewJob("j", stream.Config{})
+	in := stream.ByRecordKey(protoTextsOf(j, "visits"))
+	stream.AsOf("a", in, in, nil).To("out", nil, nil)
+	_, err := j.Describe()
+	require.ErrorContains(t, err, "writes a Protobuf message with encoding/json")
 }
 
 func TestMistakesWithKeysAndVerbatim(t *testing.T) {
@@ -269,7 +267,7 @@ func TestACodecWithASchemaForwardsRecordsAndFollowsItsPart(t *testing.T) {
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 		j := stream.NewJob("j", stream.Config{Bounded: true})
 		texts := stream.From(j, "visits", stream.Source[string]{Codec: schemaText{framedText}})
-		texts.Filter(func(string) bool { return true }).To("clicks", nil, nil)
+		texts.Filter(func(string) bool { return true }).ToWith("clicks", stream.Output[string]{Verbatim: true})
 		pairs := stream.AsOf("a", stream.ByRecordKey(texts), stream.ByRecordKey(texts), nil)
 		stream.Map(pairs, func(p stream.Pair[string, string]) string { return *p.Left }).To("out", nil, nil)
 		require.NoError(s, s.Client().ProduceSync(s.Ctx, &kgo.Record{Topic: "visits", Key: []byte("k"), Value: []byte(record)}).FirstErr())

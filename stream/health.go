@@ -29,8 +29,8 @@ type Health struct {
 	// restarts or the partition moves, and deletion can take longer if the sending step has more than 200
 	// partitions.
 	Purge error `json:",omitempty"`
-	// Misreads lists the data that this member appears to read incorrectly from the job's sources and tables,
-	// followed by the data that readers of the job's outputs may miss. It does not affect Ready or Alive.
+	// Misreads lists the data that this member appears to read incorrectly from the job's sources and tables.
+	// It does not affect Ready or Alive.
 	Misreads []Misread `json:",omitempty"`
 	// Steps holds the status of each step, with upstream steps before downstream steps.
 	Steps []StepHealth
@@ -59,7 +59,6 @@ type Health struct {
 //     seconds are read as milliseconds.
 //   - A record's key lacks a field of the key struct, or the two sides of a step encode their string keys
 //     differently.
-//   - In an output with a JSON Schema, a field is not written under the name of its property.
 //
 // A report appears within about five seconds of a sample that shows the mistake. It is cleared once the samples
 // look correct again, which takes five minutes for some mistakes. The report of an empty key remains until the
@@ -95,8 +94,8 @@ type Misread struct {
 	Problem string
 }
 
-func misreadsOf(inputs *misread.Monitor, outputs *misread.Outputs) (all []Misread) {
-	for _, finding := range append(inputs.Findings(), outputs.Findings()...) {
+func misreadsOf(inputs *misread.Monitor) (all []Misread) {
+	for _, finding := range inputs.Findings() {
 		all = append(all, Misread(finding))
 	}
 	return all
@@ -132,7 +131,7 @@ type BackfillHealth struct {
 // Health returns the member's status. It does not block or send requests.
 func (m *Member) Health() Health {
 	own := m.running.Health()
-	h := Health{Starting: own.Starting, Stopped: own.Stopped, Misreads: misreadsOf(m.running.Misreads(), m.missedFields)}
+	h := Health{Starting: own.Starting, Stopped: own.Stopped, Misreads: misreadsOf(m.running.Misreads())}
 
 	// encoding/json would write most errors as {}.
 	if own.Err != nil {

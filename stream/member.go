@@ -8,7 +8,6 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/assemble"
 	"github.com/kafkafence/persistence/stream/internal/graph"
 	"github.com/kafkafence/persistence/stream/internal/member"
-	"github.com/kafkafence/persistence/stream/internal/records/misread"
 )
 
 // Run runs one member of the job. It is short for [Job.NewMember] and [Member.Run].
@@ -27,7 +26,6 @@ type Member struct {
 	job     *graph.Job
 	running *member.Member
 
-	missedFields *misread.Outputs
 	sealedMember
 }
 
@@ -54,7 +52,7 @@ func (j *Job) NewMember(opts ...persistence.Option) (*Member, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Member{job: &j.graph, running: running, missedFields: j.graph.MissedFields, sealedMember: sealed.New(running)}, nil
+	return &Member{job: &j.graph, running: running, sealedMember: sealed.New(running)}, nil
 }
 
 // Run checks the job against its stored definition, creates the internal topics, and runs all steps. It blocks

@@ -18,8 +18,11 @@ type Output[T any] struct {
 	Codec flow.Codec[T]
 
 	// Verbatim writes each source record's value byte for byte, including any fields that T does not declare.
-	// Codec must be nil, and only [Stream.Filter] and [Merge] may lie between the sources and the output. Under
-	// these conditions, values that were read with a schema registry codec are written verbatim by default.
+	// Codec must be nil, and only [Stream.Filter] and [Merge] may lie between the sources and the output.
+	//
+	// If such values were read with a schema registry codec, the output must set either Verbatim or Codec, or
+	// the job refuses to start. Codec writes only the fields of T. Verbatim keeps the source's schema ID, and
+	// stops the job at an ID that the output's readers would look up in another schema context.
 	Verbatim bool
 
 	// Key returns the key of the output record. If Key is nil or returns nil, the record gets [Event.Key]. For
@@ -63,7 +66,7 @@ func EncodeKey[T, K any](codec flow.Codec[K], key func(T) K) OutputKey[T] {
 }
 
 // To writes the events to a topic. It is short for [Stream.ToWith] with a codec and a key function. Pass nil
-// for either to use the default.
+// for either to use the default. Unchanged values from a schema registry need a codec; see [Output.Verbatim].
 func (s Stream[T]) To(topic string, codec flow.Codec[T], key func(T) []byte) {
 	s.ToWith(topic, Output[T]{Codec: codec, Key: key})
 }

@@ -125,8 +125,7 @@ func Merge[T any](first Stream[T], others ...Stream[T]) Stream[T] {
 // have the value's type, the value gets the codec of the first of these parts.
 //
 // An output uses an inherited codec only if it is a schema registry codec, and writes a Pair, Windowed, Row or
-// list as JSON. If this would write a Protobuf message as JSON, the job logs a warning. If the message has a
-// schema registry codec, the job refuses to start instead.
+// list as JSON. If this would write a Protobuf message as JSON, the job refuses to start.
 //
 // # Special types in JSON
 //

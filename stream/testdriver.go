@@ -193,5 +193,5 @@ func (d *TestDriver) DeadLetters() (causes []*flow.FoldError) {
 // or when a step fails.
 func (d *TestDriver) Misreads() []Misread {
 	d.driver.Misreads.Conclude()
-	return misreadsOf(d.driver.Misreads, d.driver.Job.MissedFields)
+	return misreadsOf(d.driver.Misreads)
 }

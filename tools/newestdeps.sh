@@ -14,8 +14,7 @@ cp -a . "$work/copy"
 cd "$work/copy"
 
 # The replaced modules are this repository's own, so no proxy must be asked for them.
-# registry/go.mod says why twmb/avro is held back.
-direct='{{if not (or .Main .Indirect .Replace (eq .Path "github.com/twmb/avro"))}}{{.Path}}{{end}}'
+direct='{{if not (or .Main .Indirect .Replace)}}{{.Path}}{{end}}'
 outdated='{{if .Update}}{{.Path}}@{{.Update.Version}}{{end}}'
 anyOutdated=false
 for directory; do

@@ -10,7 +10,7 @@ require (
 	github.com/kafkafence/persistence v0.0.0-20270109070745-3a4b473192f1
 	github.com/kafkafence/persistence/registry v0.0.0-20270109070745-3a4b473192f1
 	github.com/stretchr/testify v1.12.1
-	github.com/twmb/avro v1.11.0
+	github.com/twmb/avro v1.12.1
 	github.com/twmb/franz-go v1.22.6
 	github.com/twmb/franz-go/pkg/sr v1.10.1
 	go.uber.org/goleak v1.3.0

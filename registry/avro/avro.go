@@ -39,14 +39,26 @@ import (
 // separate subject for each kind. A codec for a single kind can write to a union subject, but treats the
 // other kinds as bad records when it reads.
 //
+// # Unions without a union struct
+//
+// Any Go type that can hold a union's values can read them. A type that fits several branches cannot be
+// written, because it does not say which branch a value has. An example is a time.Time for a union of a date
+// and a timestamp. A job or flow that would write or store the type refuses to start, and Encode fails with
+// [registry.ErrSetup]. The error shows the union struct to declare. The exceptions are:
+//
+//   - A number is written as its own type among plain numbers, such as an int64 in ["int", "long"].
+//   - In keys, links and state, a string, []byte or number is written as its own type whenever the union has it.
+//   - Links and state accept a struct whose records have the same fields.
+//
+// A key of a named branch cannot be read into a type that would make it equal to a key of another branch.
+//
 // # Decoding into any
 //
 // An Avro record that is decoded into an any becomes a map. If the map would be re-encoded as a different
 // union branch, each record in the value's unions also gets its full name under the key "-type".
 //
-// Other values can also have a Go type that would be re-encoded as a different branch. Decoding rejects these
-// values if the program could write or store them in the changed form. A codec with a [registry.Subject] is
-// assumed to write. A number may move to another branch as long as its value stays the same.
+// An any cannot be written if the values of two branches look alike, as with an enum and a string, a date and a
+// timestamp, or a map and a record. A key cannot have an any for a union of several types.
 //
 // # When a writer changes
 //

@@ -29,7 +29,6 @@ type model struct {
 	texts    [2]string
 	goType   reflect.Type
 	generate func(*rand.Rand) sample
-	isPlain  bool // a primitive type with no logical type, whose Go type in an any tells its branch
 
 	kind    string   // in the reader's schema; a union has at most one branch of each unnamed kind
 	element *model   // of an array or a map
@@ -44,9 +43,8 @@ type member struct {
 
 // sample is one value.
 type sample struct {
-	encoded     [2][]byte
-	isUnfit     bool // the reader's schema cannot hold it
-	isAmbiguous bool // an any may be unable to hold its branch
+	encoded [2][]byte
+	isUnfit bool // the reader's schema cannot hold it
 }
 
 func (s *sample) add(part sample) {
@@ -54,7 +52,6 @@ func (s *sample) add(part sample) {
 		s.encoded[side] = append(s.encoded[side], part.encoded[side]...)
 	}
 	s.isUnfit = s.isUnfit || part.isUnfit
-	s.isAmbiguous = s.isAmbiguous || part.isAmbiguous
 }
 
 func encodings(written, read []byte) sample { return sample{encoded: [2][]byte{written, read}} }
@@ -179,7 +176,7 @@ func (m *model) changesKind() bool {
 func plain(kind string, zero any, encode func(*rand.Rand) []byte) *model {
 	text := `"` + kind + `"`
 	generate := func(random *rand.Rand) sample { return unchanged(encode(random)) }
-	return &model{kind: kind, texts: [2]string{text, text}, goType: reflect.TypeOf(zero), generate: generate, isPlain: true}
+	return &model{kind: kind, texts: [2]string{text, text}, goType: reflect.TypeOf(zero), generate: generate}
 }
 
 func (g *generator) scalar() *model {
@@ -349,20 +346,15 @@ func (m *model) declare(enclosing []*model) reflect.Type {
 	return reflect.StructOf(fields)
 }
 
-// place says where a value is generated.
-type place struct {
-	enclosing []*model // the records around it
-	isUntyped bool
-}
-
+// maxSampleDepth limits how many records lie around a value.
 const maxSampleDepth = 6
 
-func (m *model) sample(random *rand.Rand, at place) (s sample) {
+func (m *model) sample(random *rand.Rand, depth int) (s sample) {
 	switch m.kind {
 	case "record":
-		return m.sampleRecord(random, at)
+		return m.sampleRecord(random, depth)
 	case "union":
-		return m.sampleUnion(random, at)
+		return m.sampleUnion(random, depth)
 	case "array", "map":
 		if length := random.Int64N(3); length > 0 {
 			s.add(unchanged(long(length)))
@@ -370,7 +362,7 @@ func (m *model) sample(random *rand.Rand, at place) (s sample) {
 				if m.kind == "map" {
 					s.add(unchanged(sized([]byte{'f', '0' + key}))) // like the name of a field
 				}
-				s.add(m.element.sample(random, at))
+				s.add(m.element.sample(random, depth))
 			}
 		}
 		s.add(unchanged(long(0)))
@@ -379,13 +371,10 @@ func (m *model) sample(random *rand.Rand, at place) (s sample) {
 	return m.generate(random)
 }
 
-func (m *model) sampleRecord(random *rand.Rand, at place) (s sample) {
-	at.isUntyped = at.isUntyped || slices.Contains(at.enclosing, m)
-	at.enclosing = append(slices.Clip(at.enclosing), m)
-
+func (m *model) sampleRecord(random *rand.Rand, depth int) (s sample) {
 	fields := map[int]sample{}
 	for _, i := range m.orders[writerSide] {
-		fields[i] = m.members[i].sample(random, at)
+		fields[i] = m.members[i].sample(random, depth+1)
 		s.add(encodings(fields[i].encoded[writerSide], nil))
 	}
 
@@ -400,23 +389,17 @@ func (m *model) sampleRecord(random *rand.Rand, at place) (s sample) {
 	return s
 }
 
-func (m *model) sampleUnion(random *rand.Rand, at place) sample {
+func (m *model) sampleUnion(random *rand.Rand, depth int) sample {
 	written := random.IntN(len(m.orders[writerSide]))
-	if len(at.enclosing) > maxSampleDepth {
+	if depth > maxSampleDepth {
 		written = 0 // the null of a union that is recursive
 	}
 	chosen := m.orders[writerSide][written]
 	branch := m.members[chosen]
 	read := slices.Index(m.orders[readerSide], chosen)
 
-	alternatives := len(m.orders[readerSide])
-	if m.members[0].kind == "null" {
-		alternatives--
-	}
-
 	s := encodings(long(int64(written)), long(int64(read)))
 	s.isUnfit = read < 0
-	s.isAmbiguous = at.isUntyped && alternatives > 1 && !branch.isPlain && branch.kind != "record"
-	s.add(branch.sample(random, at))
+	s.add(branch.sample(random, depth))
 	return s
 }

@@ -58,6 +58,8 @@ type outcomes struct{ unchanged, unfit, ambiguous int }
 const (
 	writerID = 1
 	readerID = 2
+
+	samples = 10 // for each schema and Go type
 )
 
 func passSamples(t *testing.T, random *rand.Rand, root *model, goType reflect.Type, counts *outcomes) {
@@ -74,12 +76,18 @@ func passSamples(t *testing.T, random *rand.Rand, root *model, goType reflect.Ty
 	format := newFormat(read, goType, false)
 	codec := serde.NewEvolving[any]((*serde.Registry)(connect(t, server)), format, options, format.newStorage)
 
+	if err := format.CheckUse(serde.AsValue); err != nil { // an any cannot hold the branches of some unions
+		require.Contains(t, goType.String(), "interface {}")
+		counts.ambiguous += samples
+		return
+	}
+
 	driver, err := stream.NewTestDriver(relay(codec))
 	require.NoError(t, err)
 	oracle := avro.MustParse(read)
 
-	for range 10 {
-		s := root.sample(random, place{isUntyped: goType.Kind() == reflect.Interface})
+	for range samples {
+		s := root.sample(random, 0)
 		for range 2 {
 			require.NoError(t, driver.SendRecords(&kgo.Record{Topic: "in", Value: frame(writerID, s.encoded[writerSide])}))
 		}
@@ -89,9 +97,6 @@ func passSamples(t *testing.T, random *rand.Rand, root *model, goType reflect.Ty
 		case s.isUnfit:
 			require.Len(t, refusals, 2, "%x does not fit", s.encoded[writerSide])
 			counts.unfit++
-		case s.isAmbiguous && len(refusals) > 0:
-			require.ErrorContains(t, refusals[0], "declare it as struct{")
-			counts.ambiguous++
 		default:
 			require.Empty(t, refusals, "%x fits", s.encoded[writerSide])
 			outputs, err := stream.Results[[]byte](driver, "out")

@@ -102,7 +102,7 @@ func (f *format) Append(header []byte, value any) ([]byte, error) {
 	return data, err
 }
 
-func (f *format) LossyBranches() []string { return f.binding.LossyBranches() }
+func (f *format) CheckUse(use serde.Use) error { return f.binding.CheckUse(use) }
 
 func (f *format) newStorage() serde.Storage { return &storage{format: f} }
 

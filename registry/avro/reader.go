@@ -68,7 +68,7 @@ func (f *format) newReader(writer *schema.Type, isStored bool) *reader {
 	return r
 }
 
-func (r *reader) decode(data []byte) (any, error) {
+func (r *reader) decode(data []byte, isKey bool) (any, error) {
 	converted, err := r.Convert(data)
 	if err != nil {
 		return nil, err
@@ -79,7 +79,7 @@ func (r *reader) decode(data []byte) (any, error) {
 		}
 	}
 
-	value, err := r.format.binding.Decode(converted)
+	value, err := r.format.binding.Decode(converted, isKey)
 	if err != nil {
 		return value, r.format.withGoTypeRemedy(err)
 	}
@@ -99,7 +99,7 @@ func (r *topicReader) Decode(payload []byte, isKey bool) (any, error) {
 	if r.isBytes {
 		payload = wire.AppendBytes(nil, payload)
 	}
-	return r.decode(payload)
+	return r.decode(payload, isKey)
 }
 
 // Unframe keeps the writer's schema only if it has more than the codec's, because that takes room in each row.

@@ -111,6 +111,9 @@ func (s *storage) cacheReader(prefix, text string) (*reader, error) {
 }
 
 func (s *storage) Marshal(value any) ([]byte, error) {
+	if err := s.CheckUse(serde.AsStored); err != nil {
+		return nil, err
+	}
 	if s.isInJobDefinition.Load() {
 		return s.binding.Append(slices.Clip(s.hashPrefix), value)
 	}
@@ -152,12 +155,8 @@ func (s *storage) Unmarshal(data []byte) (any, error) {
 	}
 
 	// A value that fitted the schema that stored it is not at fault.
-	value, err := r.decode(payload)
-	_, losesBranch := errors.AsType[*serde.LostBranches](err)
-	switch {
-	case losesBranch:
-		return nil, serde.Setupf("reading a stored value: %w", err)
-	case err != nil && r.Incompatible != nil:
+	value, err := r.decode(payload, false)
+	if err != nil && r.Incompatible != nil {
 		return nil, cannotReadStored(err)
 	}
 	return value, err

@@ -22,6 +22,10 @@ import (
 // reading, it rejects a record if the message has a different full name, a field that M would misread, or a
 // value that M cannot hold. When writing, it uses the version of its subject that has all fields of M.
 //
+// A decoded message keeps the fields that M lacks as unknown fields, and so do links and state. Encode and a
+// job's outputs leave them out, because the written schema does not list them. To pass whole records on, set
+// stream.Output.Verbatim. The payload of a google.protobuf.Any is written as it is.
+//
 // If a job maps a message to another message type, such as a nested message, pass a codec for the new type to
 // stream.Stream.WithCodec.
 //
@@ -50,7 +54,7 @@ func Key[K any, M proto.Message](r *registry.Registry, fromMessage func(M) K, to
 
 // Plain returns a codec for messages without a schema ID. It needs no registry and does not check schemas.
 // Versions and upgrades work as in [flow.JSON]. Within one build of your program, equal messages are encoded
-// to equal bytes.
+// to equal bytes. Unlike [Codec], it writes a message's unknown fields, also to an output.
 func Plain[M proto.Message](version int, upgrades ...flow.Upgrade) flow.Codec[M] {
 	decode := func(data []byte) (m M, _ error) {
 		m = m.ProtoReflect().Type().New().Interface().(M)
@@ -122,8 +126,20 @@ func (f *format) Fit(schemas []sr.Schema) ([]byte, error) {
 
 func (f *format) Identity() string { return f.Schema() }
 
+// Append leaves out unknown fields, which could pass on data that the program has never seen.
 func (f *format) Append(header []byte, value any) ([]byte, error) {
-	return deterministic.MarshalAppend(header, f.toMessage(value))
+	message := f.toMessage(value)
+	if !hasUnknown(message.ProtoReflect()) {
+		return deterministic.MarshalAppend(header, message)
+	}
+
+	// A state or another output may share the message, so only a copy loses its fields.
+	data, err := proto.Marshal(message)
+	known := f.message.New().Interface()
+	if err := cmp.Or(err, proto.UnmarshalOptions{DiscardUnknown: true}.Unmarshal(data, known)); err != nil {
+		return nil, err
+	}
+	return deterministic.MarshalAppend(header, known)
 }
 
 func (f *format) Reader(schemas []sr.Schema) (serde.Reader, error) {

@@ -126,6 +126,10 @@ func randomPlan(r *rand.Rand, c conditions) plan {
 	for range 1 + r.IntN(3) {
 		p.Steps = append(p.Steps, randomStep(r, c, p.Steps))
 	}
+	for i, s := range p.Steps {
+		isTable := func(later step) bool { return later.Kind == asOf && later.Inputs[1] == s.Name }
+		p.Steps[i].AnyOrder = s.AnyOrder && !slices.ContainsFunc(p.Steps, isTable) // the job would refuse it
+	}
 
 	p.Sources = sourcesOf(p.Steps)
 	for _, name := range p.Sources {

@@ -33,8 +33,6 @@ type Registry struct {
 	schemas cache[schemaID, ruledSchema]
 	unknown unknownIDs
 
-	branches encodedBranches
-
 	versionListings flights[target, []int]
 	versions        cache[version, sr.SubjectSchema]
 	subjects        sync.Map // from a subject to its *subjectHistory

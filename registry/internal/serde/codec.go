@@ -87,8 +87,6 @@ type codecBase struct {
 
 	decoders sync.Map // from a subject to its *topicDecoder
 	headers  cache[target, []byte]
-
-	findings sync.Map // from a schemaID to the result of Reviewer.Review
 }
 
 // topicDecoder reads the records of one topic. The same ID can stand for another schema in another topic.
@@ -119,7 +117,6 @@ type readerResult struct {
 // Codec implements flow.Codec and codecs.Framed.
 type Codec[T any] struct {
 	*topicDecoder
-	reporter
 	target target
 }
 
@@ -141,16 +138,15 @@ func newCodecBase(r *Registry, format Format, o Options, storage func() codecs.I
 	case o.Register && own.Schema == "" && o.Schema.Schema == "":
 		c.setupErr = Setupf("registry.Register needs the text of the %v schema; also pass registry.Schema", own.Type)
 	}
-
-	if o.Subject != "" { // the program can call Encode
-		c.GuardBranches(c.LossyBranches(), true)
-	}
 	return c
 }
 
 func (c *Codec[T]) Encode(value T) ([]byte, error) {
-	return c.encodeAndReport(c.target, &c.reporter, value)
+	return c.encode(c.target, value)
 }
+
+// WritingMistake returns the error of each Encode if the codec can only read. A job looks for this method.
+func (c *Codec[T]) WritingMistake() error { return c.checkUse(c.target.use()) }
 
 func (c *Codec[T]) Decode(data []byte, _ int) (T, error) {
 	decoded, err := c.decode(data, c.target.isKey)
@@ -202,7 +198,7 @@ func (c *topicDecoder) CheckForwarding(data []byte) error {
 	mayForward, err := c.forwardable.get(id, c.mayForward)
 	if err == nil && !mayForward {
 		return Setupf("schema %d is not in the default context, so the readers of another topic would take it for another schema; "+
-			"pass a codec to To, which then encodes each value, or name the context with registry.Subject", id)
+			"replace Output.Verbatim with a codec, which encodes each value, or name the context with registry.Subject", id)
 	}
 	return err
 }
@@ -271,10 +267,7 @@ func (c *topicDecoder) decode(data []byte, isKey bool) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	if isKey { // without its branch, it could become another key
-		return reader.Decode(payload, true)
-	}
-	return c.ignoreHarmlessBranchLoss(reader.Decode(payload, false))
+	return reader.Decode(payload, isKey)
 }
 
 func (c *topicDecoder) readerAndPayload(data []byte) (Reader, []byte, error) {

@@ -2,7 +2,6 @@ package serde
 
 import (
 	"errors"
-	"fmt"
 	"slices"
 
 	"github.com/twmb/franz-go/pkg/sr"
@@ -21,11 +20,13 @@ func header(id int) []byte {
 	return data
 }
 
+var errNoFrame = errors.New("registry: the bytes do not begin with a zero byte and a schema ID; write them with a " +
+	"registry's serializer that puts the ID there and not in a header, or use another codec")
+
 func cutID(data []byte) (id int, payload []byte, err error) {
 	id, payload, err = wireFormat.DecodeID(data)
 	if err != nil || int32(id) < 0 {
-		return 0, nil, fmt.Errorf("registry: the bytes begin with %.8q, not with a zero byte and a schema ID; write them with a "+
-			"registry's serializer that puts the ID there and not in a header, or use another codec", data)
+		return 0, nil, errNoFrame
 	}
 	return id, payload, nil
 }

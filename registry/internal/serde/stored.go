@@ -1,6 +1,10 @@
 package serde
 
-import "github.com/kafkafence/persistence/internal/values/codecs"
+import (
+	"cmp"
+
+	"github.com/kafkafence/persistence/internal/values/codecs"
+)
 
 // Storage is the encoding of a format in links and state. Its bytes never begin with zero.
 type Storage interface {
@@ -25,23 +29,21 @@ type stored[T any] struct {
 	Storage
 	codec   *topicDecoder
 	checker StateChecker // set only for the state of a flow
+	mistake error        // likewise; a view can read what a flow must not write
 }
 
 // GuardState implements the method that codecs.ForFlowState looks for.
 func (s *stored[T]) GuardState() {
 	s.checker, _ = s.Storage.(StateChecker)
-	s.GuardBranches(s.LossyBranches(), false)
+	s.mistake = s.WritingMistake()
 }
 
-func (s *stored[T]) LossyBranches() []string { return s.codec.LossyBranches() }
-
-func (s *stored[T]) GuardBranches(branches []string, isOutput bool) {
-	s.codec.GuardBranches(branches, isOutput)
-}
+// WritingMistake is like that of Codec.
+func (s *stored[T]) WritingMistake() error { return s.codec.checkUse(AsStored) }
 
 func (s *stored[T]) ID() string                     { return s.codec.ID() }
 func (s *stored[T]) Version() int                   { return s.codec.options.Version }
-func (s *stored[T]) CodecMistake() error            { return s.codec.setupErr }
+func (s *stored[T]) CodecMistake() error            { return cmp.Or(s.codec.setupErr, s.mistake) }
 func (s *stored[T]) ForStorage() codecs.Info        { return s.codec.storage() }
 func (s *stored[T]) Encode(value T) ([]byte, error) { return s.Marshal(value) }
 
@@ -58,7 +60,7 @@ func (s *stored[T]) Decode(data []byte, version int) (value T, err error) {
 	if IsFramed(data) { // stored by a codec of the user's, which this one has replaced
 		decoded, err = s.codec.decode(data, false)
 	} else {
-		decoded, err = s.codec.ignoreHarmlessBranchLoss(s.Unmarshal(data))
+		decoded, err = s.Unmarshal(data)
 	}
 	value, _ = decoded.(T)
 	return value, err

@@ -25,11 +25,14 @@ const registerRemedy = "register the schema, pass registry.Register() to the cod
 // exactly, or else the first that fits loosely. If none fits, it registers the codec's own schema, provided
 // that registry.Register is set.
 func (c *codecBase) findHeader(t target) ([]byte, error) {
+	if err := c.checkUse(t.use()); err != nil {
+		return nil, err
+	}
+
 	switch {
 	case c.registry.isOffline:
-		c.review(schemaID{t.subject, 0}, c.options.Schema)
 		index, err := c.format.Fit(nil)
-		return append(header(0), index...), err
+		return append(header(0), index...), cmp.Or(err, c.review(t.subject, c.options.Schema))
 	case t.subject == "":
 		return nil, Setupf(`Encode does not know the topic; pass registry.Subject("TOPIC-value") or registry.Subject("TOPIC-key") to the codec`)
 	case c.options.Schema.Schema != "":
@@ -125,12 +128,12 @@ func (c *codecBase) exactHeader(subject string, schema sr.Schema) ([]byte, error
 	return c.checkedHeader(subject, id, index)
 }
 
-// checkedHeader fails if a schema has rules for writing. The registry can add those even to one that the codec has registered.
+// checkedHeader fails if a schema's readers would miss a field, or if it has rules for writing. The registry can add rules even to a
+// schema that the codec has registered.
 func (c *codecBase) checkedHeader(subject string, id int, index []byte) ([]byte, error) {
 	found, err := c.registry.schemaByID(subject, id, sr.SchemaRuleModeWrite)
-	c.review(schemaID{subject, id}, sr.Schema{Schema: found.Text, Type: c.ownSchema.Type})
 	if errors.Is(err, errdefs.ErrUnknownSchema) { // one server is behind another
 		err = fmt.Errorf("registry: %w: schema %d is in its subject, but cannot be fetched yet", persistence.ErrTransient, id)
 	}
-	return append(header(id), index...), err
+	return append(header(id), index...), cmp.Or(err, c.review(subject, sr.Schema{Schema: found.Text}))
 }

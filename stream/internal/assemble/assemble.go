@@ -41,8 +41,6 @@ func Specs(j *graph.Job) (steps []*graph.Step, specs []call.Spec, err error) {
 	if len(mistakes) > 0 {
 		return nil, nil, fmt.Errorf("stream: job %q: %w", j.Name, errors.Join(mistakes...))
 	}
-
-	j.CodecUses.GuardUnionBranches()
 	return steps, specs, nil
 }
 

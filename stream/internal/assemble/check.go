@@ -1,6 +1,7 @@
 package assemble
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 
@@ -39,7 +40,7 @@ func checkGraph(j *graph.Job) (mistakes []error) {
 			sources[s.Inputs[0].Topic] = true
 		}
 
-		if err := checkRows(s); err != nil {
+		if err := cmp.Or(checkRows(s), checkResultOrder(s)); err != nil {
 			mistakes = append(mistakes, err)
 		}
 		if len(s.Inputs) > maxInputs {
@@ -82,6 +83,28 @@ func checkRows(s *graph.Step) error {
 	case s.InOrder:
 		return fmt.Errorf("step %q cannot sort the rows from step %q among its events, because they have no event time; "+
 			"add AnyOrder, or use Lookup", s.Name, s.Inputs[i].From)
+	}
+	return nil
+}
+
+// checkResultOrder returns the mistake of a fold that emits its states out of time order into the table of an AsOf. The AsOf sorts
+// its rows by time, so it would keep an earlier state.
+func checkResultOrder(s *graph.Step) error {
+	if s.Kind != definition.KindFold || s.InOrder || s.EmitsRows {
+		return nil
+	}
+
+	keepsLogOrder := len(s.DirectInputs) == 1 && s.Source.Grace == 0 && s.Source.Wait == 0 // the AsOf then does not sort
+	isStateless := s.StateCodec.ValueType.Size() == 0 && len(s.Collections) == 0
+	if keepsLogOrder || isStateless {
+		return nil
+	}
+
+	for _, link := range s.Links {
+		if in := s.Receivers[link]; in.IsAsOfTable {
+			return fmt.Errorf("step %q has AnyOrder and is the table of the AsOf %q, which would keep the result with the newest time "+
+				"instead of the fold's latest state; remove AnyOrder or, if the fold needs no state, make its state a struct{}", s.Name, in.Step.Name)
+		}
 	}
 	return nil
 }

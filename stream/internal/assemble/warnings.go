@@ -8,32 +8,10 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/graph"
 )
 
-// logWarnings reports the parts of a job that are right only for some inputs or functions.
+// logWarnings reports the delays that a job's definition causes.
 func logWarnings(j *graph.Job, log *slog.Logger) {
-	j.MissedFields.LogTo(log)
-
-	for topic, codecs := range j.OutputCodecs {
-		for _, codec := range codecs {
-			if codec.MessageAsJSON() != nil {
-				log.Warn(graph.MessageAsJSON, "topic", topic, "type", codec.ValueType.String())
-			}
-		}
-	}
-
 	for _, s := range j.Steps {
 		logResultDelay(s, log)
-
-		// An AsOf sorts its rows by time, so it can keep an earlier state of a fold that emits out of time order.
-		keepsLogOrder := len(s.DirectInputs) == 1 && s.Source.Grace == 0 && s.Source.Wait == 0
-		if s.Kind != definition.KindFold || s.InOrder || keepsLogOrder {
-			continue
-		}
-		for _, link := range s.Links {
-			if in := s.Receivers[link]; in.IsAsOfTable {
-				log.Warn("a fold with AnyOrder is the table of an AsOf, which keeps the result with the newest time rather than the result that was emitted last; "+
-					"if a result depends on earlier events, as a running total does, remove AnyOrder", "step", s.Name, "as_of", in.Step.Name)
-			}
-		}
 	}
 }
 

@@ -3,7 +3,6 @@ package graph
 import (
 	"fmt"
 	"reflect"
-	"slices"
 
 	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/values/codecs"
@@ -11,36 +10,13 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/records/coding"
 )
 
-// CodecUses has a job's codecs by what it does with them.
-type CodecUses struct {
-	topics  []*coding.Codec // of the user's topics
-	outputs []*coding.Codec // those of topics that encode values
-	stored  []*coding.Codec // of links and states
-}
-
-// GuardUnionBranches pairs each codec that decodes with each codec that encodes. A codec then refuses a value if
-// passing it through the job could change which branch of a union the value has.
-func (u *CodecUses) GuardUnionBranches() {
-	for _, decoder := range slices.Concat(u.topics, u.stored) {
-		for _, encoder := range u.outputs {
-			codecs.GuardBranches(decoder.Info, encoder.Info, true)
-		}
-		for _, encoder := range u.stored {
-			codecs.GuardBranches(decoder.Info, encoder.Info, false)
-		}
-	}
-}
-
 // BindCodec returns the codec for the keys or values of one of the user's topics, or nil for nil.
 func (j *Job) BindCodec(codec *coding.Codec, topic string, isKey bool) *coding.Codec {
 	if codec == nil {
 		return nil
 	}
 	j.CheckCodec("topic "+topic, codec)
-
-	bound := codec.ForTopic(topic, isKey)
-	j.CodecUses.topics = append(j.CodecUses.topics, bound)
-	return bound
+	return codec.ForTopic(topic, isKey)
 }
 
 // CheckCodec records the mistake, if any, that was made when the codec was created.
@@ -60,32 +36,30 @@ func (j *Job) DefaultKeyCodec(t reflect.Type, operation, remedy string) *coding.
 	return &codec
 }
 
-// MessageAsJSON is the text of both the mistake and the warning; see Job.CheckMessages.
-const MessageAsJSON = "the default codec writes a Protobuf message with encoding/json, which Protobuf's parsers may not read; " +
-	"Map the values to the type that the topic should have, and pass its codec to To"
-
-// CheckMessages refuses an output that would write a Protobuf message with encoding/json. If the message has
-// a codec of the user's own, the program may be running already, so package assemble only logs a warning.
+// CheckMessages refuses an output that would write a Protobuf message with encoding/json.
 func (j *Job) CheckMessages(topic string, codec *coding.Codec) {
-	if message := codec.MessageAsJSON(); message != nil && message.HasSchema() {
-		j.Failf("To %s: %v: %s", topic, codec.ValueType, MessageAsJSON)
+	if codec.MessageAsJSON() != nil {
+		j.Failf("To %s: %v: the default codec writes a Protobuf message with encoding/json, which Protobuf's parsers may not read; "+
+			"Map the values to the type that the topic should have, and pass its codec to To", topic, codec.ValueType)
 	}
 }
 
-// WatchOutput notes a codec that encodes an output, and reports the fields that its readers may miss. codec is a
-// result of BindCodec, and may be nil.
-func (j *Job) WatchOutput(topic string, codec *coding.Codec) {
-	if codec != nil {
-		j.CodecUses.outputs = append(j.CodecUses.outputs, codec)
-		j.MissedFields.Watch(topic, codec.Info)
+// CheckWriting records a mistake if a codec can only read. codec is unframed or a result of BindCodec, and may be nil.
+func (j *Job) CheckWriting(subject string, codec *coding.Codec) {
+	if codec == nil {
+		return
+	}
+	if writer, ok := codec.Info.(interface{ WritingMistake() error }); ok && writer.WritingMistake() != nil {
+		j.Failf("%s: %v", subject, writer.WritingMistake())
 	}
 }
 
 // EncodingOf describes a codec, and records a mistake if it would lose data.
 func EncodingOf(s *Step, codec *coding.Codec, remedy string) *definition.Encoding {
-	s.Job.CheckCodec(fmt.Sprintf("step %q", s.Name), codec)
+	subject := fmt.Sprintf("step %q", s.Name)
+	s.Job.CheckCodec(subject, codec)
 	codec = codec.Unframed()
-	s.Job.CodecUses.stored = append(s.Job.CodecUses.stored, codec)
+	s.Job.CheckWriting(subject, codec)
 
 	e := &definition.Encoding{Codec: codec.ID(), Version: codec.Version(), Reads: codec.Newest}
 	e.SetSchema(codec.Info)

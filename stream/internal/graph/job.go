@@ -11,7 +11,6 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/stream/internal/records/coding"
-	"github.com/kafkafence/persistence/stream/internal/records/misread"
 	"github.com/kafkafence/persistence/stream/internal/records/usertopic"
 )
 
@@ -26,9 +25,6 @@ type Job struct {
 
 	KnownCodecs []*coding.Codec // of sources, states, links and outputs; see publish.codecFor
 	TableTopics []*usertopic.Table
-
-	MissedFields *misread.Outputs
-	CodecUses    CodecUses
 }
 
 // Config mirrors stream.Config, which documents the fields.
@@ -47,7 +43,7 @@ type Config struct {
 
 // NewJob returns a job without steps, and records the mistakes in its name and settings.
 func NewJob(name string, config Config) Job {
-	j := Job{Name: name, Config: config, OutputCodecs: make(map[string][]*coding.Codec), MissedFields: new(misread.Outputs)}
+	j := Job{Name: name, Config: config, OutputCodecs: make(map[string][]*coding.Codec)}
 	j.CheckName("job", name)
 	if config.Partitions < 0 || config.Replication < 0 {
 		j.Failf("Config: Partitions %d and Replication %d: must not be negative; use 0 for the default", config.Partitions, config.Replication)

@@ -11,7 +11,7 @@ func use() error {
 	type order struct{ Item string }
 	codec := registry.JSON[order](registry.ForTests(), registry.Schema(`{"type":"object"}`))
 	job := stream.NewJob("check", stream.Config{})
-	stream.From(job, "in", stream.Source[order]{Codec: codec}).To("out", nil, nil)
+	stream.From(job, "in", stream.Source[order]{Codec: codec}).To("out", codec, nil)
 
 	driver, err := stream.NewTestDriver(job)
 	if err != nil {

@@ -171,7 +171,7 @@ func (b *binder) bindUnion(goType reflect.Type, union *schema.Type, path string,
 		b.failf("%s is a %v, which can hold no branch of its union; declare it as %s", path, goType, unionStructDeclaration(union))
 	}
 
-	// Decoding fails for a branch that does not fit, and branchCheck finds one that would be lost.
+	// Decoding fails for a branch that does not fit, and ambiguity.go finds a type that fits several.
 	return b.bindBranches(union, b.bindUntyped)
 }
 

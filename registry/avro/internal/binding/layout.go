@@ -121,8 +121,8 @@ func (n *node) fromVariant(out []byte, in *wire.Input) []byte {
 
 	v := n.variants[i]
 	if v.branch == noBranch {
-		in.Fail(fmt.Errorf("avro: a map has the %q %.100q, but is no record of that full name in its union; declare the union as %s",
-			typeHintKey, in.Bytes(), unionStructDeclaration(n.schema)))
+		in.Fail(fmt.Errorf("avro: a map has the key %q, but is no record of that full name in its union; declare the union as %s",
+			typeHintKey, unionStructDeclaration(n.schema)))
 		return out
 	}
 	if v.hasTypeHint {

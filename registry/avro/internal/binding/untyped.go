@@ -10,8 +10,8 @@ import (
 // This file builds the layout for a value in an any, whose records are maps.
 //
 // Two records of a union can have the same fields. To keep them apart, a second layout has a hinted variant of each, whose map has the
-// record's name under typeHintKey. The variants come first, because encoding takes the first branch that accepts a map. The next branch
-// catches a map whose type hint does not fit:
+// record's name under typeHintKey. Encoding takes the first of the branches that keep the most keys of a map. So the variants come first,
+// and the next branch catches a map whose type hint does not fit:
 //
 //	schema: ["null", A, B]
 //	layout: ["null", hinted A, hinted B, any hint, A, B]
@@ -61,7 +61,7 @@ func (b *binder) bindUntypedRecord(record *schema.Type) *node {
 
 // addHintedVariants adds a branch to the union's layout for each record, in which the record carries its name
 // under typeHintKey. This keeps records with the same fields apart. The new branches come first, because encoding
-// takes the first branch that accepts a map. They are followed by a branch that catches a wrong name.
+// takes the first branch that keeps the most keys. They are followed by a branch that catches a wrong name.
 func (b *binder) addHintedVariants(union *node) *node {
 	alternatives := union.schema.Alternatives()
 	hasKind := func(kind schema.Kind) bool {

@@ -77,7 +77,7 @@ func (p *planner) planIntegerToBoolean(_, _ *schema.Type, path string) wire.Conv
 	return func(out []byte, in *wire.Input) []byte {
 		n := in.Long()
 		if n != 0 && n != 1 {
-			in.Fail(fmt.Errorf("%s is %d, which is not a boolean; %s", path, n, remedy))
+			in.Fail(fmt.Errorf("%s is an int other than 0 and 1, which is not a boolean; %s", path, remedy))
 		}
 		return append(out, byte(n))
 	}
@@ -219,7 +219,7 @@ func (p *planner) planTextToTimestamp(_, r *schema.Type, path string) wire.Conve
 
 		overflows := !fits || n < whole
 		if err != nil || overflows {
-			in.Fail(fmt.Errorf("%s is %.40s, which %s cannot hold; %s", path, text, logicalTypeOf(r), remedy))
+			in.Fail(fmt.Errorf("%s is infinite, out of range or no time, which %s cannot hold; %s", path, logicalTypeOf(r), remedy))
 		}
 		return binary.AppendVarint(out, n)
 	}
@@ -234,7 +234,7 @@ func (p *planner) checkInstant(w, r *schema.Type, path string, convert wire.Conv
 		if _, fits := convertUnit(n, from, to); fits && infinityOf(w, n) == "" {
 			return nil
 		}
-		return fmt.Errorf("%s is %s, which %s cannot hold; %s", path, instantText(w, n), logicalTypeOf(r), remedy)
+		return fmt.Errorf("%s is infinite or out of range, which %s cannot hold; %s", path, logicalTypeOf(r), remedy)
 	})
 }
 
@@ -249,7 +249,7 @@ func (p *planner) checkDuration(r *schema.Type, from, to int64, path string, con
 		if _, fits := convertUnit(n, unit, 1); fits {
 			return nil
 		}
-		return fmt.Errorf("%s is %d, which a time.Duration cannot hold; give its field the type %s", path, n, goType)
+		return fmt.Errorf("%s is over 292 years, which a time.Duration cannot hold; give its field the type %s", path, goType)
 	})
 }
 

@@ -44,10 +44,9 @@ func (c *decimalConversion) convert(out []byte, in *wire.Input) []byte {
 		return out
 	}
 
-	written := fromTwosComplement(encoded)
-	rescaled, fits := c.rescale(written)
+	rescaled, fits := c.rescale(fromTwosComplement(encoded))
 	if !fits {
-		in.Fail(c.doesNotFit(written))
+		in.Fail(c.doesNotFit())
 		return out
 	}
 
@@ -68,14 +67,14 @@ func (c *decimalConversion) rescale(n *big.Int) (_ *big.Int, fits bool) {
 	return rescaled, remainder.Sign() == 0 && rescaled.CmpAbs(c.limit) < 0
 }
 
-func (c *decimalConversion) doesNotFit(written *big.Int) error {
+func (c *decimalConversion) doesNotFit() error {
 	w, r := c.writer, c.reader
-	value := fmt.Sprintf("%.60se%d", written.String(), -w.Scale)
+	kind := "a decimal"
 	if w.Precision > 0 {
-		value += fmt.Sprintf(", written as decimal(%d,%d)", w.Precision, w.Scale)
+		kind = fmt.Sprintf("a decimal(%d,%d)", w.Precision, w.Scale)
 	}
-	return fmt.Errorf("%s is %s, which does not fit decimal(%d,%d); raise the precision or scale in the codec's schema",
-		c.path, value, r.Precision, r.Scale)
+	return fmt.Errorf("%s is %s whose value does not fit decimal(%d,%d); raise the precision or scale in the codec's schema",
+		c.path, kind, r.Precision, r.Scale)
 }
 
 func fromTwosComplement(data []byte) *big.Int {

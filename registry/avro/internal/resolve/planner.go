@@ -398,7 +398,9 @@ func (p *planner) planEnum(w, r *schema.Type, path string) wire.Conversion {
 		target, isKnown := indexes[symbol]
 		switch {
 		case !isKnown && r.DefaultSymbol == "":
-			options[i] = p.refuse(fmt.Errorf("%s is %.100s, which the codec's enum lacks; add the symbol or a default", path, symbol))
+			// The comparison of two schemas names the symbol. The error for a record must not, because it is the record's value.
+			p.noteIncompatible(fmt.Errorf("%s can be %.100s, which the codec's enum lacks; add the symbol or a default", path, symbol))
+			options[i] = p.refuse(fmt.Errorf("%s is a symbol that the codec's enum lacks; add the symbol from the writer's schema, or a default", path))
 			continue
 		case !isKnown:
 			target = indexes[r.DefaultSymbol]
@@ -454,10 +456,9 @@ func widenFloat(out []byte, in *wire.Input) []byte {
 // convertInteger converts an int or a long to any kind of number. from and to are the sizes of the units.
 func convertInteger(w, r *schema.Type, from, to int64, path string) wire.Conversion {
 	return func(out []byte, in *wire.Input) []byte {
-		written := in.Long()
-		n, ok := convertUnit(written, from, to)
+		n, ok := convertUnit(in.Long(), from, to)
 		if !ok {
-			in.Fail(fmt.Errorf("%s is %d, which overflows %s; read it as %s", path, written, logicalTypeOf(r), logicalTypeOf(w)))
+			in.Fail(fmt.Errorf("%s overflows %s; read it as %s", path, logicalTypeOf(r), logicalTypeOf(w)))
 		}
 
 		switch r.Kind {

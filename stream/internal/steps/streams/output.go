@@ -32,10 +32,9 @@ type Output struct {
 	Time    func(untyped.Event) time.Time
 	Headers func(untyped.Event) []kgo.RecordHeader
 
-	Verbatim            bool
-	forwardsSourceBytes bool // like Verbatim, but by default, so each schema ID must mean the same in this topic
-	TextKey             bool
-	EncodedKey          *OutputKey
+	Verbatim   bool
+	TextKey    bool
+	EncodedKey *OutputKey
 }
 
 // To writes the events to a topic. The step of each branch writes its own part of the topic.
@@ -59,11 +58,10 @@ func (o Output) forTopic(j *graph.Job, s Stream, topic string) *Output {
 		o.Time = func(untyped.Event) time.Time { return time.Time{} } // the time of writing
 	}
 
-	o.forwardsSourceBytes = o.Codec == nil && s.forwardsByDefault()
 	o.Codec = j.BindCodec(cmp.Or(o.Codec, s.Codec), topic, false)
 	j.CheckMessages(topic, o.Codec)
-	if !o.Verbatim && !o.forwardsSourceBytes { // otherwise the output has the source's bytes, and the codec encodes nothing
-		j.WatchOutput(topic, o.Codec)
+	if !o.Verbatim { // otherwise the output has the source's bytes, and the codec encodes nothing
+		j.CheckWriting(o.operation, o.Codec)
 	}
 
 	j.OutputCodecs[topic] = append(j.OutputCodecs[topic], o.Codec)
@@ -92,12 +90,17 @@ func (o *Output) check(j *graph.Job, s Stream) {
 	if o.Verbatim && slices.ContainsFunc(s.Branches, func(b *graph.Branch) bool { return b.SourceCodec == nil }) {
 		j.Failf("%s: Verbatim: the values do not come unchanged from a source; use only Filter and Merge after From, or remove Verbatim", o.operation)
 	}
+
+	// Forwarding by default would leak the fields that a producer adds, and encoding would silently drop them from a router's records.
+	if o.Codec == nil && !o.Verbatim && s.hasUnchangedSchemaRecords() {
+		j.Failf("%s: the source's records can have fields that %v lacks; to write only the fields of the type, pass a codec, "+
+			"or to copy each record with all of its fields, set Output.Verbatim", o.operation, s.Codec.ValueType)
+	}
 }
 
-// forwardsByDefault reports whether an output without a codec writes the source's bytes. It does if all
-// values are unchanged records in one format of the schema registry, and WithCodec has not chosen another
-// codec. With other codecs, programs rely on their Go type to rename fields and to leave fields out.
-func (s Stream) forwardsByDefault() bool {
+// hasUnchangedSchemaRecords reports whether all values are unchanged records in one format of the schema registry,
+// and WithCodec has not chosen another codec.
+func (s Stream) hasUnchangedSchemaRecords() bool {
 	differs := func(b *graph.Branch) bool { return b.SourceCodec == nil || b.SourceCodec.ID() != s.Codec.ID() }
 	return s.Codec.HasSchema() && s.Codec == s.Branches[0].SourceCodec && !slices.ContainsFunc(s.Branches, differs)
 }
@@ -112,7 +115,7 @@ func (o *Output) keyFunc(j *graph.Job, b *graph.Branch) func(untyped.Event) ([]b
 	} else if o.TextKey && stepKey != nil {
 		key.Codec = j.DefaultKeyCodec(stepKey, o.operation, "set Output.EncodedKey instead of TextKey")
 	}
-	j.WatchOutput(o.topic, key.Codec)
+	j.CheckWriting(o.operation, key.Codec)
 
 	encode := func(typed any) ([]byte, error) {
 		data, err := key.Codec.Encode(typed)
@@ -187,13 +190,9 @@ func (o *Output) write(c *fanout.FanOut, b *graph.Branch, keyOf func(untyped.Eve
 
 // encode returns the bytes that the output writes for a value of the branch b, or nil for a tombstone.
 func (o *Output) encode(c *fanout.FanOut, b *graph.Branch, value any) ([]byte, error) {
-	// The source's bytes keep the fields that the Go type lacks. They belong to the fetched records, so they
-	// are copied.
+	// The source's bytes belong to the fetched records, so they are copied. Their schema ID must mean the same
+	// in the output.
 	if o.Verbatim {
-		return slices.Clone(c.SourceValue), nil
-	}
-	if o.forwardsSourceBytes {
-		// The user has not asked for these bytes, so their schema ID must mean the same in the output.
 		return slices.Clone(c.SourceValue), b.SourceCodec.CheckForwarding(c.SourceValue)
 	}
 

@@ -85,8 +85,8 @@ func (t Table) To(name string, keyCodec, codec *coding.Codec) {
 	topic := newTableTopic(j, "To", name, t.Keys, cmp.Or(keyCodec, t.keyCodec), codec)
 	topic.IsOutput = true
 	j.CheckMessages(name, codec)
-	j.WatchOutput(name, topic.KeyCodec)
-	j.WatchOutput(name, topic.Values.Codec)
+	j.CheckWriting("To "+name, topic.KeyCodec)
+	j.CheckWriting("To "+name, topic.Values.Codec)
 	j.OutputCodecs[name] = append(j.OutputCodecs[name], topic.Values.Codec)
 
 	s := t.sharedSender()

@@ -298,21 +298,37 @@ func TestAJoinKeepsItsWaitingEventsWhenTheStepBehindItIsRemoved(t *testing.T) {
 	})
 }
 
-func TestARunningTotalInAnyOrderIsReportedAsATable(t *testing.T) {
-	for _, options := range [][]stream.StepOption{{stream.AnyOrder()}, nil} {
+func TestOnlyAFoldWithoutStateCanBeATableInAnyOrder(t *testing.T) {
+	type words = stream.Stream[string]
+	lookingUp := func(table func(stream.Keyed[string, string]) words) *stream.Job {
+		j := stream.NewJob("j", stream.Config{Bounded: true})
+		rows := table(stream.By(streamtest.WordsOf(j, "visits", time.Hour), streamtest.FirstLetter))
+		pairs := stream.AsOf("lookup", stream.ByRecordKey(streamtest.WordsOf(j, "clicks", 0)), stream.ByRecordKey(rows), nil)
+		stream.Map(pairs, func(p stream.Pair[string, string]) string { return *p.Right }).To("out", nil, nil)
+		return j
+	}
+	total := func(options ...stream.StepOption) func(stream.Keyed[string, string]) words {
+		return func(in stream.Keyed[string, string]) words {
+			return stream.Fold("rows", in, streamtest.Concatenate, nil, options...)
+		}
+	}
+	copies := func(in stream.Keyed[string, string]) words {
+		return stream.Fold("rows", in, func(k *stream.Key[string, struct{}, string], e stream.Event[string]) error {
+			k.Emit(e.Value)
+			return nil
+		}, nil, stream.AnyOrder())
+	}
+
+	_, err := lookingUp(total(stream.AnyOrder())).Describe()
+	require.ErrorContains(t, err, "remove AnyOrder")
+
+	for want, j := range map[string]*stream.Job{"a1a2": lookingUp(total()), "a2": lookingUp(copies)} {
 		streamtest.Run(t, 1, func(s *streamtest.Cluster) {
-			j := stream.NewJob("j", stream.Config{Bounded: true})
-			totals := stream.Fold("totals", stream.By(streamtest.WordsOf(j, "visits", time.Hour), streamtest.FirstLetter), streamtest.Concatenate, nil, options...)
-			pairs := stream.AsOf("lookup", stream.ByRecordKey(streamtest.WordsOf(j, "clicks", 0)), stream.ByRecordKey(totals), nil)
-			stream.Map(pairs, func(p stream.Pair[string, string]) string { return *p.Right }).To("out", nil, nil)
 			s.Send("visits", 0, 2, "a2")
 			s.Send("visits", 0, 1, "a1")
 			s.Send("clicks", 0, 3, "a")
 			require.NoError(s, s.StartJob(j).Wait())
-			require.Equal(s, options != nil, strings.Contains(s.Logged(), "remove AnyOrder"))
-			if options == nil {
-				s.Expect("a1a2")
-			}
+			s.Expect(want)
 		})
 	}
 }

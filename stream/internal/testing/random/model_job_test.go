@@ -89,6 +89,8 @@ type sender struct {
 	isFold  bool
 	ordered bool // it is a fold in time order
 	eager   bool // it is a fold that emits only for events
+
+	sumsInAnyOrder bool // it is a fold with a state and AnyOrder, which cannot be the table of an AsOf
 }
 
 // route is a chain of stateless operations. apply returns what it yields once repaired, and whether it fails until then.

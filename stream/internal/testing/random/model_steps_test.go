@@ -250,17 +250,17 @@ func copiesOf[T any](j *randomJob, in modelKeyed, keyed stream.Keyed[string, T],
 	for _, e := range withoutBad(j.feed(s, "in", in, usedOnce, takesAll), bad) {
 		s.emitUnordered(e, foldResult(e.item, 0, e.N, e.time))
 	}
-	return addStep(j, s, stream.Fold(s.name, keyed, func(k *stream.Key[string, earlierSum, item], e stream.Event[T]) error {
+	return addStep(j, s, stream.Fold(s.name, keyed, func(k *stream.Key[string, struct{}, item], e stream.Event[T]) error {
 		v := toItem(e.Value)
 		k.Emit(foldResult(v, 0, v.N, e.Time.UnixMilli()))
 		return check(v)
 	}, nil, stream.AnyOrder()), sameItem)
 }
 
-func (j *randomJob) timerSums() *modelStream { return j.sumsOf(j.soleInput()) }
+func (j *randomJob) timerSums() *modelStream { return j.sumsOf(j.soleInput(), true) }
 
 // sumsOf builds tumbling windows from timers, by Key.Time. No two results have the same key and time.
-func (j *randomJob) sumsOf(in modelKeyed) *modelStream {
+func (j *randomJob) sumsOf(in modelKeyed, mayBeInAnyOrder bool) *modelStream {
 	s, size := &sender{name: j.name("sums"), isFold: true}, 5*j.unit
 	bad, check := j.failure()
 	for key, events := range inKeyOrder(withoutBad(j.feed(s, "in", in, usedOnce, timersTake), bad), nil) {
@@ -272,6 +272,7 @@ func (j *randomJob) sumsOf(in modelKeyed) *modelStream {
 			s.emitAt(key, start+size, sums[start].result(key, start, start+size))
 		}
 	}
+	s.sumsInAnyOrder = j.oneIn(2) && mayBeInAnyOrder
 	type key = stream.Key[string, map[int64]itemSum, item]
 	return addStep(j, s, stream.Fold(s.name, in.Keyed, func(k *key, e stream.Event[item]) error {
 		if !k.Exists() {
@@ -288,7 +289,7 @@ func (j *randomJob) sumsOf(in modelKeyed) *modelStream {
 			k.Delete()
 		}
 		return nil
-	}, anyOrderIf(j.oneIn(2))...), sameItem)
+	}, anyOrderIf(s.sumsInAnyOrder)...), sameItem)
 }
 
 func pairResult(left, right *item) item {
@@ -394,8 +395,9 @@ func (j *randomJob) join() *modelStream {
 
 func (j *randomJob) asOf() *modelStream {
 	in, table, s := j.keyed(), j.keyed(), &sender{name: j.name("asof")}
-	if slices.ContainsFunc(table.events, func(e modelEvent) bool { return e.hasOpenTie(table.events) }) {
-		table = j.byRecordKey(j.sumsOf(table))
+	hasOpenTie := slices.ContainsFunc(table.events, func(e modelEvent) bool { return e.hasOpenTie(table.events) })
+	if hasOpenTie || slices.ContainsFunc(table.routes, func(r route) bool { return r.from.sumsInAnyOrder }) {
+		table = j.byRecordKey(j.sumsOf(table, false))
 	}
 	deleted := faketest.Pick(j.random, nil, func(row item) bool { return row.N%4 == 0 })
 	forgetsDeletions := deleted != nil && !slices.ContainsFunc(table.routes, func(r route) bool { return !j.followsFold(r.from) })
