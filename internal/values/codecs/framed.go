@@ -23,33 +23,6 @@ type Framed interface {
 	CheckForwarding(data []byte) error
 }
 
-// Reporter is a result of Framed.ForTopic that notices the fields that it writes, but that the topic's readers may miss.
-type Reporter interface {
-	// ReportTo makes Encode pass each such field to report, once, instead of logging it. Call it before Encode.
-	ReportTo(report func(field, problem string))
-}
-
-// Branching is a codec whose Go type may be unable to hold the branch of a union.
-type Branching interface {
-	// LossyBranches returns the kinds of the branches that Encode may confuse.
-	LossyBranches() []string
-	// GuardBranches says that the program encodes such branches, for an output or else for a link or state. Decode then refuses the
-	// values that this would change.
-	GuardBranches(branches []string, isOutput bool)
-}
-
-// GuardBranches tells a codec about another one that may get its values.
-func GuardBranches(decoder, encoder Info, isOutput bool) {
-	from, decodesUnions := decoder.(Branching)
-	to, encodesUnions := encoder.(Branching)
-	if decodesUnions && encodesUnions {
-		from.GuardBranches(to.LossyBranches(), isOutput)
-	}
-}
-
-// MissedFieldWarning is the log message for such a field.
-const MissedFieldWarning = "an output differs from its schema, so its readers may miss a field"
-
 type storable interface {
 	// ForStorage returns a new Codec of the same type, for links and state.
 	ForStorage() Info
