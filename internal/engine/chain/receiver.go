@@ -9,7 +9,6 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/watermark"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/link"
@@ -79,10 +78,7 @@ func (r *Receiver) Announce(input int, record *kgo.Record, latest time.Time) err
 		return r.clock.Announced(input, w) > 0 || (isFirst && r.followsDeletedRecords(input, record))
 	}
 	if link.IsStart(record) && senderRanBefore() {
-		return failure.Fatal(fmt.Errorf("flow: the time of link %s has gone back: the sender of partition %d of %s has started over, "+
-			"as in a rebuild, so its events would count twice or be late; "+errdefs.MirrorAdvice+"; "+
-			"rebuild this step and all downstream steps too, "+errdefs.RebuildCondition+" (see docs/operate/runbooks.md#rebuild-a-partition)",
-			topic, w.Partition, w.Source))
+		return startedOverError(topic, w)
 	}
 
 	for _, w := range format.Announcements(w, record) {

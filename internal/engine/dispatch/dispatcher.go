@@ -38,17 +38,18 @@ type Dispatcher struct {
 	sequencer  *sequencer  // gives each record its position
 	linkBuffer *linkBuffer // replaces the sequencer with Spec.HasLedger; otherwise nil
 
-	clock         *inputTimes     // the time of each input; nil without WatermarkClock
-	receiver      *chain.Receiver // applies watermark records to clock; nil without WatermarkClock
-	grace         grace           // the cutoff for late events; zero unless the engine detects those
-	idle          *idleTimeouts   // finds the quiet inputs; nil without Spec.IdleTimeout
-	wallClockWait *wallClockWait  // ends a default wait that no event ends; nil without such a wait
-	jumps         jumps           // the jumps in event time that do not count until the backlog is processed
-	arrivals      arrivals        // when records reached their logs; empty without Spec.HasArrivalTime
-	expiry        *expiry         // the clock of timers that only drop state; nil without timing.Expiring
-	endTracker    endTracker      // which inputs have reached the end of time
-	isIdle        atomic.Bool     // Spec.IdleTimeout has advanced all inputs since their last record; commits read it
-	isChecking    bool            // a result of MaintainWatermark has not reached FinishTimeCheck yet
+	clock         *inputTimes         // the time of each input; nil without WatermarkClock
+	receiver      *chain.Receiver     // applies watermark records to clock; nil without WatermarkClock
+	restarts      *chain.RestartGuard // replaces receiver without WatermarkClock; otherwise nil
+	grace         grace               // the cutoff for late events; zero unless the engine detects those
+	idle          *idleTimeouts       // finds the quiet inputs; nil without Spec.IdleTimeout
+	wallClockWait *wallClockWait      // ends a default wait that no event ends; nil without such a wait
+	jumps         jumps               // the jumps in event time that do not count until the backlog is processed
+	arrivals      arrivals            // when records reached their logs; empty without Spec.HasArrivalTime
+	expiry        *expiry             // the clock of timers that only drop state; nil without timing.Expiring
+	endTracker    endTracker          // which inputs have reached the end of time
+	isIdle        atomic.Bool         // Spec.IdleTimeout has advanced all inputs since their last record; commits read it
+	isChecking    bool                // a result of MaintainWatermark has not reached FinishTimeCheck yet
 
 	partitions     int               // of the inputs at the takeover; 0 without a module
 	inheritedTime  int64             // the watermark by which earlier owners may have closed windows
@@ -110,6 +111,7 @@ func New(config Config) (*Dispatcher, error) {
 func (d *Dispatcher) resumeTime() (err error) {
 	policy := &d.Spec.Time
 	if !policy.HasWatermark() {
+		d.restarts = chain.NewRestartGuard(d.Partition)
 		return nil
 	}
 
@@ -403,12 +405,10 @@ func (d *Dispatcher) announce(t *call.Task, latest time.Time) error {
 		return nil
 	case d.clock == nil: // the wall clock has no use for it
 		w, err := format.WatermarkOf(t.Event)
-		if err != nil {
+		if err != nil || d.Spec.ManagedLinks() { // a job's links never get an event twice
 			return err
 		}
-
-		d.Reporter.observeAnnouncement(t.Event, w)
-		return nil
+		return d.restarts.Check(t.Event, w)
 	case d.clock.IsUntimed(input):
 		// Only the end matters, and any other announcement would make the receiver search the link for earlier ones.
 		if w, err := format.WatermarkOf(t.Event); err == nil && w.Time < format.EndOfTime {

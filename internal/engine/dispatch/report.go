@@ -3,10 +3,7 @@ package dispatch
 import (
 	"time"
 
-	"github.com/twmb/franz-go/pkg/kgo"
-
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/internal/base/repeats"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/arrival"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/lateness"
@@ -14,7 +11,6 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/eventtime/watermark"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
 	"github.com/kafkafence/persistence/internal/engine/keystate/timer"
-	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
@@ -25,20 +21,12 @@ type Reporter struct {
 	clock      *inputTimes  // nil without WatermarkClock
 	linkBuffer *linkBuffer  // may be nil
 	monitor    *timeMonitor // nil unless timestamps are checked
-
-	hasAnnounced map[linkSender]bool // a time, in this ownership; used only without WatermarkClock
-}
-
-// linkSender is one partition of the service that writes a link.
-type linkSender struct {
-	link, source string
-	partition    int
 }
 
 // newReporter returns the Reporter of one partition. With a watermark, it makes a first check of the event time
 // before it registers with Health, so that Health always finds a status. clock and buffer may be nil.
 func newReporter(c *Config, clock *inputTimes, buffer *linkBuffer) *Reporter {
-	r := &Reporter{config: c, clock: clock, linkBuffer: buffer, hasAnnounced: make(map[linkSender]bool)}
+	r := &Reporter{config: c, clock: clock, linkBuffer: buffer}
 	spec := c.Spec
 	now := c.Machine.Now()
 	if !spec.ChecksTimestamps() || spec.Time.HasOnlyRows() { // there are no event times to monitor
@@ -189,18 +177,6 @@ func (r *Reporter) OvertakenTimer(t *call.Task, overtaken timer.Timer) {
 			r.config.Spec.Wording.FlowOrJob("set Spec.InOrder", "remove the option AnyOrder"),
 			"input", r.topicOf(t), "offset", t.Source.Offset, "event_time", loggedTime(t.OrderTime), "timer", name, "due", loggedTime(overtaken.At))
 	})
-}
-
-// observeAnnouncement warns if the sender of a link starts over, in a flow without a watermark. Unlike chain.Receiver, that
-// flow commits no time of its links, so it cannot refuse to continue: a restart would clear the refusal.
-func (r *Reporter) observeAnnouncement(record *kgo.Record, w format.Watermark) {
-	sender := linkSender{record.Topic, w.Source, w.Partition}
-	if link.IsStart(record) && r.hasAnnounced[sender] {
-		r.config.Partition.Logger().WarnContext(repeats.Limited, "the sender of a link has started over, as in a rebuild, "+
-			"so its events count twice; rebuild this step and all downstream steps too (see docs/operate/runbooks.md#rebuild-a-partition)",
-			"input", record.Topic, "source", w.Source, "source_partition", w.Partition)
-	}
-	r.hasAnnounced[sender] = w.Time > 0
 }
 
 // minReportedOutage keeps an ordinary rebalance from causing a warning. No estimate is wrong by more than its outage.

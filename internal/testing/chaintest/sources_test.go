@@ -134,17 +134,21 @@ func TestAReceiverStopsWhenItsSenderStartsOver(t *testing.T) {
 	})
 }
 
-func TestAReceiverWithoutAWatermarkWarnsWhenItsSenderStartsOver(t *testing.T) {
+func TestAReceiverWithoutAWatermarkStopsWhenItsSenderStartsOver(t *testing.T) {
 	tier.Long(t)
-	const warning = "the sender of a link has started over"
+	counting := flow.Spec[int]{Codec: flow.JSON[int](1), Fold: func(_ context.Context, k *flow.Key[int], e *kgo.Record) error {
+		k.State++
+		k.Emit(&kgo.Record{Topic: "out", Key: e.Key, Value: fmt.Append(nil, k.State)})
+		return nil
+	}}
+
 	boundedBubble(t, 2, func(w *boundedWorld) {
-		counting := flow.Spec[int]{Codec: flow.JSON[int](1), Fold: func(_ context.Context, k *flow.Key[int], e *kgo.Record) error {
-			k.State++
-			k.Emit(&kgo.Record{Topic: "out", Key: e.Key, Value: fmt.Append(nil, k.State)})
-			return nil
-		}}
+		receiver := func(mismatch persistence.Mismatch, choice persistence.Choice) persistencetest.Run {
+			return w.step("receiver", boundedFlow(counting), boundedLink, persistence.OnMismatch(mismatch, choice))
+		}
+		accepting := receiver(persistence.OffsetBelowInput, persistence.Accept)
 		sender := sourcesSender(w, "sender", "in", false)
-		w.Start(w.step("receiver", boundedFlow(counting), boundedLink))
+		running := w.Start(accepting)
 
 		// Neither a takeover of the sender nor the first event of its second partition is a start from the beginning.
 		for i, partition := range []int32{0, 0, 1} {
@@ -153,14 +157,23 @@ func TestAReceiverWithoutAWatermarkWarnsWhenItsSenderStartsOver(t *testing.T) {
 			sourcesAwaitResults(w, i+1)
 			require.NoError(t, m.Stop())
 		}
-		require.Empty(t, w.log.Lines(warning))
+		time.Sleep(6 * time.Second) // commits the receiver's offsets
 
-		_, err := kadm.NewClient(w.client).DeleteGroup(context.Background(), "sender")
+		admin := kadm.NewClient(w.client)
+		_, err := admin.DeleteGroup(context.Background(), "sender")
 		require.NoError(t, err)
 		sourcesPurge(w, "link")
 		w.Start(sender)
+		time.Sleep(6 * time.Second)
+		require.Len(t, w.results(), 3, "no event counts twice")
+		require.ErrorContains(t, running.Wait(), "has started over")
+		require.ErrorContains(t, w.Start(accepting).Wait(), "has started over", "a restart does not forget it")
+
+		_, err = admin.DeleteGroup(context.Background(), "receiver")
+		require.NoError(t, err)
+		rebuilt := w.Start(receiver(persistence.OffsetMissing, persistence.Rebuild))
 		sourcesAwaitResults(w, 6)
-		w.awaitLog(warning)
+		require.NoError(t, rebuilt.Stop())
 	})
 }
 
