@@ -39,6 +39,7 @@ Each new input needs the partition count and the partitioner of the old input.
               events before that offset. Use this after an unplanned failover
   preserved   the offsets in the snapshots, if the mirror preserves offsets
   a time      the first event with that timestamp or a later one, in every partition
+The command refuses start and end if the old input has unprocessed events.
 An input that is still the same topic, with the same topic ID, keeps its offset. Under
 InOrder, an event of a new input can overtake a waiting event with the same time.
 

@@ -191,13 +191,19 @@ func TestACopyRefusesToRepeatEventsOfAnInputThatStays(t *testing.T) {
 	})
 }
 
-func TestACopyWarnsOfUnprocessedEventsInTheOldInput(t *testing.T) {
+func TestACopyRefusesToSkipUnprocessedEventsOfTheOldInput(t *testing.T) {
 	withService(t, countUnless(never), func(s *operatedService) {
 		s.CreateTopic("moved", 1, nil)
 		s.process(0)
 		require.NotContains(s, s.call(exitOK, s.copyCommand(toMoved+" --dry-run")), "warning")
+
 		s.visit(0, 0, "a")
-		require.Contains(s, s.copyState(toMoved), "has not processed it from offset 1 on")
+		s.expectRefusal(toMoved, "has not processed partition 0 of the old input visits from offset 1 on")
+		s.expectRefusal("--to-input moved --resume-at end", "has not processed")
+
+		// The operator has copied the event to the new input.
+		s.put("moved", 0, "a", "")
+		require.Contains(s, s.copyState("--to-input moved --resume-at 1970-01-01T00:00:00Z"), "has not processed it from offset 1 on")
 	})
 }
 

@@ -203,7 +203,7 @@ func (p *Plan) choosePosition(ctx context.Context, part *partition, input int) (
 			return in, err
 		}
 	}
-	err = p.warnOfUnprocessedOldEvents(ctx, input, processed, &in)
+	err = p.checkUnprocessedOldEvents(ctx, input, processed, &in)
 	return in, err
 }
 

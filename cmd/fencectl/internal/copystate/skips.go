@@ -257,14 +257,20 @@ func (p *Plan) warnOfRepeats(ctx context.Context, part *partition, input int, e 
 	return nil
 }
 
-// warnOfUnprocessedOldEvents applies to a planned move, in which the old input still exists.
-func (p *Plan) warnOfUnprocessedOldEvents(ctx context.Context, input int, processed int64, in *position) error {
+// checkUnprocessedOldEvents applies to a planned move, in which the old input still exists.
+func (p *Plan) checkUnprocessedOldEvents(ctx context.Context, input int, processed int64, in *position) error {
 	old := p.old.inputs[input]
 	if _, exists := old.Partitions[in.Partition]; !exists || p.IsMirrored || old.ID == p.new.inputs[input].ID {
 		return nil
 	}
 
 	unprocessed, err := firstRecord(ctx, p.old.Client, old, in.Partition, processed)
+	skipsThem := (in.choice == Start || in.choice == End) && !p.hasBacklogCopy // with the other choices, the new input may have them
+	if unprocessed != nil && skipsThem {
+		return refuse("the service has not processed partition %d of the old input %s from offset %d on, so those events would be lost: "+
+			"stop its producers, and run the service until fencectl lag shows zero; if %s has those events too, pass their time as --resume-at",
+			in.Partition, old.Topic, unprocessed.Offset, in.Input)
+	}
 	if unprocessed != nil {
 		p.warnOfSkip(in, "events of the old input %s could be skipped, because the service has not processed it from offset %d on; "+
 			"stop its producers, and run the service until fencectl lag shows zero", old.Topic, unprocessed.Offset)
