@@ -492,9 +492,9 @@ func (t *takeover) inheritClocks(previous format.Metadata, plan reconcile.Plan) 
 }
 
 // inheritBacklogs continues the format.Backlog of each input. A new backlog begins if the input does not continue from a commit of
-// this library. It also turns on the warnings for a backlog that would give wrong state.
+// this library. It also makes the inputs skip the replayed dead letters whose originals are in a backlog.
 func (t *takeover) inheritBacklogs(facts reconcile.Facts, plan reconcile.Plan) {
-	backlogs := consumer.Backlogs{ByTopic: make(map[string]format.Backlog)}
+	backlogs := newDuplicateCheck(t.Partition)
 	if facts.Positions != nil {
 		backlogs.Step = t.m.cfg.user.Group
 	}
@@ -504,7 +504,7 @@ func (t *takeover) inheritBacklogs(facts reconcile.Facts, plan reconcile.Plan) {
 
 		committed, hasState := format.ParseMetadata(input.Committed.Metadata)
 		isByLibrary := hasState || committed.Owner != ""
-		continuesFromCommit := isByLibrary && !plan.Rebuild && backlog.From >= input.Committed.Offset
+		continuesFromCommit := isByLibrary && !plan.Rebuild && t.inputs.All[i].ResumePosition().Offset >= input.Committed.Offset
 		if continuesFromCommit {
 			backlog = committed.Backlog
 		}
@@ -515,7 +515,7 @@ func (t *takeover) inheritBacklogs(facts reconcile.Facts, plan reconcile.Plan) {
 	}
 
 	for _, in := range t.inputs.All {
-		in.WarnOfDuplicates(backlogs)
+		in.SkipDuplicates(backlogs)
 	}
 
 	keepsState := !facts.Stateless && !facts.Positions.KeepsNoState()
@@ -525,6 +525,28 @@ func (t *takeover) inheritBacklogs(facts reconcile.Facts, plan reconcile.Plan) {
 	if keepsState && (mayBeRestored || isRebuilding) {
 		t.m.placement.WatchMovedKeys()
 	}
+}
+
+// newDuplicateCheck returns the Backlogs of a partition's inputs. The caller must fill ByTopic.
+func newDuplicateCheck(p *Partition) consumer.Backlogs {
+	byTopic := make(map[string]format.Backlog)
+	hooks := partitionHooks{p}
+
+	read := func(topic string, from int64, visit func(*kgo.Record) bool) error {
+		return hooks.Retry(context.Background(), "reading the original of a replayed dead letter", func(ctx context.Context) error {
+			return cursor.ReadFrom(ctx, p.m.reader, topic, p.id, from, visit)
+		})
+	}
+
+	// The commits keep only the backlog of a rebuild, and fencectl redrive needs it if the original fails again.
+	keepBacklogs := func(skipping format.Backlog) {
+		for i, in := range p.inputs.All {
+			if b := byTopic[in.Topic.Name]; b.BeganAt == skipping.Began() {
+				p.flowFields.SetBacklog(i, format.Backlog{From: b.From, End: b.End, RebuiltAt: b.BeganAt})
+			}
+		}
+	}
+	return consumer.Backlogs{ByTopic: byTopic, Read: read, OnSkip: keepBacklogs}
 }
 
 // newBacklog returns the backlog of an input that does not continue from a commit of this library. If this reading retries the
@@ -547,6 +569,11 @@ func (t *takeover) newBacklog(facts reconcile.Facts, plan reconcile.Plan, index 
 		if end := plan.SnapshotEnds[index]; end > backlog.From {
 			backlog.MaySkipBelow = end
 		}
+	case facts.Stateless && plan.From != reconcile.FromExternal:
+		backlog.BeganAt = t.began.UnixMilli()
+	case index < len(plan.SnapshotEnds): // under RunFrom, only the external system knows which events it has had
+		backlog.From = min(max(backlog.From, plan.SnapshotEnds[index]), backlog.End)
+		backlog.BeganAt = t.began.UnixMilli()
 	}
 	return backlog
 }

@@ -52,21 +52,22 @@ func TestRedriveWithholdsAnEventThatARebuildHasRetried(t *testing.T) {
 	}
 }
 
-func TestRedriveWarnsOfARebuildIfADeadLetterHasNoTimeOfFailure(t *testing.T) {
+func TestRedriveWithholdsADeadLetterWithoutATimeOfFailureAfterARebuild(t *testing.T) {
 	withFailedCounter(t, func(s *operatedService) {
-		const preview, warning = "redrive --topic own-dead --dry-run", "WARNING: group g was rebuilt"
+		const preview = "redrive --topic own-dead --dry-run"
 
-		// A sink or another library writes only the standard headers.
+		// Another library writes only the standard headers.
 		byFlow := s.Read("dead", 0)[0]
 		headers := slices.DeleteFunc(byFlow.Headers, func(h kgo.RecordHeader) bool { return !strings.HasPrefix(h.Key, "kafka_dlt-") })
 		s.CreateTopic("own-dead", 1, nil)
 		s.produce(&kgo.Record{Topic: "own-dead", Key: byFlow.Key, Value: byFlow.Value, Headers: headers})
 		s.process(0)
-		require.NotContains(s, s.call(exitOK, preview), warning)
+		require.Contains(s, s.call(exitOK, preview), "1 would be replayed")
 
 		s.deleteOffset()
 		s.serve(rebuild)
-		require.Contains(s, s.call(exitOK, preview), warning)
+		require.Regexp(s, `group g was rebuilt.*if the event has failed since.*\n0 would be replayed`, s.call(exitProblem, preview))
+		require.Contains(s, s.call(exitOK, preview+" --allow-duplicates"), "1 would be replayed")
 	})
 }
 
@@ -106,20 +107,6 @@ func TestRedriveReplaysALateEventOnlyIfItWasLateInTheRebuildToo(t *testing.T) {
 
 		require.Regexp(f, `record 1 .*was rebuilt.*\n1 replayed`, f.call(exitProblem, redriveLate))
 		f.expect("out", "direct a 1", "direct a 1", "direct once 1", "direct twice 1")
-	})
-}
-
-func TestARebuildWarnsOfACopyInAnotherInput(t *testing.T) {
-	withFailedCounter(t, func(s *operatedService) {
-		s.CreateTopic("retries", 1, nil)
-		s.call(exitOK, "redrive --topic dead --to retries")
-		s.inputs = append(s.inputs, "retries")
-		s.serve()
-		require.Empty(s, s.log.Lines(rereadWarning))
-
-		s.deleteGroupForRebuild(s.group)
-		s.serve(rebuild)
-		require.Len(s, s.log.Lines(rereadWarning, "input=retries"), 1)
 	})
 }
 

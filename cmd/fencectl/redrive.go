@@ -24,8 +24,14 @@ removed. Records and progress are committed in one transaction, so each record i
 replayed exactly once even if the command is killed or repeated. A record that fails again
 is left for the next run. After a timeout or interrupt, run the command again to resume.
 
-The original record stays in its topic, so a new or rebuilt service reads the event
-twice. The copy gets the header flow.original, which makes that service log a warning.
+The original record stays in its topic. The copy gets the header flow.original, by which
+a new or rebuilt service skips the copy if it reads the original. If the original then
+fails again, its new dead letter is replayed. The service cannot verify the original, and
+so processes both records and logs a warning, if:
+  - the dead letter had no original offset, or the copy is in another partition;
+  - the input is a mirror with other offsets;
+  - the service is a sink, or a loop whose offsets were reset without a rebuild.
+
 If a rebuild came first and has retried the event, the command withholds the old dead
 letter, unless you pass --allow-duplicates. It does the same after an offset reset of a
 loop, or of a Stateless service. If the loop may have skipped the event after the
@@ -36,19 +42,12 @@ rebuild or reset if:
   - the group's offsets have since been reset again, or have expired;
   - the offsets were deleted, and the partition has no snapshots;
   - the offsets of a handler under Module.Run were reset without a rebuild.
-For a dead letter without the header flow.attempts, it only warns, so delete the older
-ones first.
 
 Progress is stored as the offsets of a consumer group, and also advances past dead
 letters that --match skips. To revisit skipped dead letters, use another --group, which
-starts at the earliest dead letter. Except for a job, that run must not select a dead
-letter that was already replayed, or the event counts twice. If two runs use the same
-group concurrently, the second fences the first, which exits with an error.
-
-The group's offsets expire after offsets.retention.minutes (7 days by default), and a
-run that finds neither a record to replay nor a duplicate does not update them. Once they
-have expired, all retained dead letters would be replayed again, so check with --dry-run
-first.
+starts at the earliest dead letter. So does a group whose offsets have expired. Neither
+repeats an earlier replay; see "Duplicates". If two runs use the same group concurrently,
+the second fences the first, which exits with an error.
 
 All dead letters are validated before any are replayed. Nothing is written, and the exit
 status is 1, if a dead letter has missing or malformed headers, if its target topic or
@@ -87,31 +86,28 @@ with --now. Like any replayed event, it is late if its window has closed meanwhi
 
 Duplicates:
 
-A record can have several dead letters, for example after an offset reset. They have the
-same original topic, partition, offset, timestamp, key and value. The command replays the
-record once to a target topic, or once to each step or output of a job, and counts the
-other dead letters as duplicates, even with --allow-duplicates. A replayed record that
-fails again has a new offset, so it is not a duplicate. Neither is a dead letter without
-an original offset.
+The command replays a record once to a target topic, or once to each step or output of a
+job. Any further dead letters count as duplicates, even with --allow-duplicates. A record
+can have several, for example after an offset reset. They have the same original topic,
+partition, offset, timestamp, key and value. A replayed record that fails again has a new
+offset, so it is not a duplicate.
 
-To find duplicates, the command reads the whole dead-letter topic. That does not count
-toward the default --timeout, as long as it makes progress. The command recognizes a
-duplicate only while the record's other dead letter is retained. If that dead letter is
-not part of the run, the command also reads the whole target topic, or JOB.redrive, to
-learn whether the record was replayed. Large topics can need a longer --timeout. The
-command first waits for any open transactions in the topics that it searches. If
---timeout expires meanwhile, the error names the transaction's partition and offset.
+To find earlier replays, the command reads the whole dead-letter topic, and JOB.redrive
+or the target topic from the time of the oldest pending event on. That does not count
+toward the default --timeout, as long as it makes progress. If a record has several dead
+letters, the command first waits for any open transactions in the topics that it searches.
+If --timeout expires meanwhile, the error names the transaction's partition and offset.
 
-If the progress has passed the other dead letter and no copy is found, the record is
-replayed. Without --allow-duplicates, it is withheld instead if the copy may have been
+An earlier run may have replayed a record if the progress has passed another of its dead
+letters that --match selects, or if the group has no offsets and the dead letter is over
+a day old. Without --allow-duplicates, such a record is withheld if its copy may have been
 deleted or compacted, or if a service that reads the target has a copy in another input.
-It is also withheld if the ACLs deny reading one of these topics. If --match rejects the
-other dead letter, the record is never withheld for these reasons, because that dead
-letter may belong to another service.
+It is also withheld if the ACLs deny reading one of these topics. A group without offsets
+withholds a job's records if their receipts in JOB.redrive may have been deleted.
 
-A later dead letter is replayed again if the earlier copy lacks the header flow.original.
-It is also replayed again if the earlier copy went to another --to topic, for which no
-service that the command can see has offsets.
+The command does not recognize a copy that lacks the header flow.original, or one that
+--now has made of a dead letter without an original offset. Neither does it find a copy
+in another --to topic, for which no service that the command can see has offsets.
 
 Compacted topics:
 
@@ -121,11 +117,8 @@ memory. It withholds a record if the key has since been updated or deleted, or h
 record in another partition. If a key is updated during the replay, the transaction is
 aborted and retried without that key's record; only read_uncommitted consumers see the
 aborted copy. Withheld records are reported, progress advances past them, and the exit
-status is 1.
-
---overwrite disables these checks. For a flow or a sink, use --dry-run to decide whether
-you need --overwrite before the first real run. Going back for withheld records with
-another --group would also repeat the records that were already replayed.
+status is 1. --overwrite disables these checks. Use --dry-run to decide whether you need
+it before the first real run.
 
 Jobs:
 

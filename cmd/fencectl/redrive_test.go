@@ -200,11 +200,10 @@ func TestRedriveFilters(t *testing.T) {
 	b.fold("bad")
 	require.NoError(t, b.cluster.CreateTopic("repair", 2, nil))
 
-	text, note := b.call(exitOK, "redrive", "--topic", "orders-dead", "--dry-run")
+	text, _ := b.call(exitOK, "redrive", "--topic", "orders-dead", "--dry-run")
 	require.Regexp(t, `PARTITION +OFFSET +KEY +ORIGINAL TOPIC`, text)
 	require.Regexp(t, `\n0 +\d+ +b1 +orders +1 +0 +`+cli.FormatTime(redrivetest.OriginalTime)+` +orders +2 +no bad pear, please\n`, text)
 	require.Contains(t, text, "4 would be replayed")
-	require.Contains(t, note, "group orders-dead-redrive has no offsets for topic orders-dead, so it starts at the earliest dead letter")
 	text, _ = b.call(exitOK, "redrive", "--topic", "orders-dead", "--dry-run", "--match", "apple", "--to", "repair", "--key-format", "hex", "--format", "json")
 	rows := b.objects(text)
 	require.Len(t, rows, 3)
@@ -220,16 +219,15 @@ func TestRedriveFilters(t *testing.T) {
 	require.Contains(t, note, "the group's offsets are unchanged")
 	total, _ = b.redrive(exitOK, "--max", "1")
 	require.EqualValues(t, 1, total["replayed"])
-	total, note = b.redrive(exitOK, "--match", "plum", "--to", "repair")
-	require.NotContains(t, note, "has no offsets")
+	total, _ = b.redrive(exitOK, "--match", "plum", "--to", "repair")
 	require.EqualValues(t, 1, total["replayed"])
 	require.EqualValues(t, 2, total["passed_over"])
 	require.Equal(t, []string{"bad plum"}, b.values("repair", 0))
 	total, _ = b.redrive(exitOK)
 	require.EqualValues(t, 0, total["replayed"], "the group's offset is past the skipped dead letters")
-	total, _ = b.redrive(exitOK, "--group", "another", "--match", "pear")
-	require.EqualValues(t, 1, total["replayed"])
-	require.Equal(t, 5+1, len(b.values("orders", 0))+len(b.values("orders", 1)))
+	total, _ = b.redrive(exitOK, "--group", "another")
+	require.EqualValues(t, 3, total["replayed"], "all but the record that has a copy in this topic")
+	require.Equal(t, 5+3, len(b.values("orders", 0))+len(b.values("orders", 1)))
 }
 
 // The other partitions of the dead-letter topic remain for a later run.
@@ -540,7 +538,11 @@ func TestRedriveRefusesTheOldPartitionOfAMovedKey(t *testing.T) {
 	s.send(keysUpTo(100)...)
 	leaves := keyAt(t, "leaves", 0, 2)
 	headers := redrivetest.Headers(map[string][]byte{redrivetest.HeaderTopic: []byte("in"), redrivetest.HeaderPartition: {0, 0, 0, 0}})
-	require.NoError(t, s.client().ProduceSync(s.ctx, &kgo.Record{Topic: "orders-dead", Key: []byte(leaves), Headers: headers}).FirstErr())
+	fail := func(value string) {
+		letter := &kgo.Record{Topic: "orders-dead", Key: []byte(leaves), Value: []byte(value), Headers: headers}
+		require.NoError(t, s.client().ProduceSync(s.ctx, letter).FirstErr())
+	}
+	fail("first")
 
 	_, note := s.redrive(exitProblem)
 	require.Contains(t, note, "1 records came from partitions of topic in where their keys no longer belong")
@@ -548,7 +550,8 @@ func TestRedriveRefusesTheOldPartitionOfAMovedKey(t *testing.T) {
 	s.cl = s.client() // a new client sees the added partitions
 	for partitioner, want := range map[string]int32{"murmur2": 2, "original": 0} {
 		before := s.read("in", want)
-		s.redrive(exitOK, "--partitioner", partitioner, "--group", partitioner)
+		s.redrive(exitOK, "--partitioner", partitioner)
+		fail(partitioner)
 		after := s.read("in", want)
 		require.Len(t, after, len(before)+1, partitioner)
 		require.Equal(t, leaves, string(after[len(before)].Key))

@@ -261,20 +261,6 @@ func TestTheRunbookDeletesDeadLettersBeforeARebuild(t *testing.T) {
 	})
 }
 
-func TestTheRunbookReprocessesACopyWithoutTheOriginalsOfDeadLetters(t *testing.T) {
-	withFailedCounter(t, func(s *operatedService) {
-		s.call(exitOK, "redrive --topic dead")
-		s.process(0)
-
-		s.CreateTopic("copy", 1, nil)
-		s.copyRecords("copy", s.Read("visits", 0)[1:])
-		s.group, s.state, s.inputs = "new", "new-state", []string{"copy"}
-		s.serve()
-		s.expect("out", "1", "2", "1", "2")
-		require.Empty(s, s.log.Lines(rereadWarning))
-	})
-}
-
 func TestTheRunbookRebuildsLostState(t *testing.T) {
 	withEachCounter(t, func(s *operatedService) {
 		s.process(0, 0)
@@ -524,11 +510,12 @@ func TestTheRunbookErasesReplayedRecords(t *testing.T) {
 		failAndReplay("first")
 
 		f.deleteAllRecords("j.redrive")
-		require.Contains(f, f.call(exitOK, redriveLetters+" --group second --dry-run"), "would be replayed again")
+		require.Contains(f, f.call(exitProblem, redriveLetters+" --group second"), "the oldest records of topic j.redrive are deleted")
 
 		f.deleteAllRecords("j.dead-letters")
-		failAndReplay("second")
-		f.expect("out", "sum bad 1", "sum bad 2")
+		failAndReplay("second --allow-duplicates")
+		failAndReplay("third") // this dead letter is newer than the oldest receipt
+		f.expect("out", "sum bad 1", "sum bad 2", "sum bad 3")
 	})
 }
 

@@ -17,54 +17,9 @@ import (
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/partitioner"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/tier"
-	"github.com/kafkafence/persistence/stream"
 )
 
 // In these tests, the operator overlooks a precondition of a runbook. The service or the command must say so.
-
-const rereadWarning = "a replayed dead letter and its original"
-
-func TestReprocessingWarnsOfAReplayedDeadLetter(t *testing.T) {
-	withEachCounter(t, func(s *operatedService) {
-		s.CreateTopic("dead", 1, nil)
-		s.failInCounter("failed", "a")
-		s.call(exitOK, "redrive --topic dead")
-		s.startCounter("failed", false, "visits")
-		s.expect("out", "failed 1")
-		require.Empty(s, s.log.Lines(rereadWarning), "the original has failed in this group")
-
-		s.serve()
-		require.Len(s, s.log.Lines(rereadWarning, "offset=1", "original=visits,0,0"), 1, "a new group")
-
-		s.deleteOffset()
-		s.serve(rebuild)
-		require.Len(s, s.log.Lines(rereadWarning), 2, "a rebuild")
-
-		s.DeleteRecords("visits", 0, 1)
-		s.deleteOffset()
-		s.serve(rebuild)
-		require.Len(s, s.log.Lines(rereadWarning), 2, "the original has expired")
-	})
-}
-
-func TestTheNextOwnerWarnsOfAReplayedDeadLetterToo(t *testing.T) {
-	withPrices(t, func(f *jobFixture) {
-		f.failInCounter("failed", "a")
-		f.call(exitOK, "redrive --topic dead")
-
-		s := &operatedService{f, "j.count", "state", []string{"visits"}, countUnless(func(r *kgo.Record) bool { return r.Offset > 0 })}
-		s.serve()
-		offset, _ := f.countCommit()
-		require.EqualValues(f, 1, offset)
-		before := len(f.log.Lines(rereadWarning))
-
-		s.run = countUnless(never)
-		s.serve()
-		require.Len(f, f.log.Lines(rereadWarning), before+1)
-		_, meta := f.countCommit()
-		require.NotContains(f, meta.String(), "backlog")
-	})
-}
 
 // forbidBacklogs fails the test if any later commit has the field backlog.
 func (f *jobFixture) forbidBacklogs() {
@@ -117,25 +72,6 @@ func TestAServiceThatRestartsWithLagStoresNoBacklog(t *testing.T) {
 		for _, r := range f.Read("j.source-visits.state", 0) {
 			require.NotContains(f, format.PositionOf(r), "backlog")
 		}
-	})
-}
-
-func TestARebuiltStepWarnsOfAReplayedDeadLetter(t *testing.T) {
-	tier.Long(t)
-	withJobFixture(t, 1, func(f *jobFixture) {
-		f.visit(0, 0, "bad")
-		f.runBriefly(checkedJob(false, directTotal))
-		f.call(exitOK, redriveLetters)
-		f.runBriefly(checkedJob(true, directTotal))
-
-		other := stream.NewJob("other", stream.Config{})
-		directTotal(stream.From(other, "visits", stream.Source[string]{})).To("out", nil, nil)
-		f.runBriefly(other)
-		require.Empty(f, f.log.Lines(rereadWarning), "another job skips the copy")
-
-		f.deleteGroupForRebuild("j.direct")
-		f.start(checkedJob(true, directTotal), rebuild)
-		f.await("the warning", func() bool { return len(f.log.Lines(rereadWarning)) > 0 })
 	})
 }
 

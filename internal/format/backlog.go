@@ -1,6 +1,7 @@
 package format
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 )
@@ -29,6 +30,23 @@ type Backlog struct {
 	// MaySkipBelow limits the promise of RebuiltAt. After a reset, the service skips an event below this offset if a state contains
 	// a later event. It is 0 unless it is above From.
 	MaySkipBelow int64
+	// BeganAt is when a reading without RebuiltAt began, if it processes each event of the range. Once that reading skips a copy,
+	// an earlier reading has evidently failed, and the time moves to RebuiltAt.
+	BeganAt int64
+}
+
+// Began returns when the reading began, or 0 if it may not process the events of the range.
+func (b Backlog) Began() int64 { return cmp.Or(b.RebuiltAt, b.BeganAt) }
+
+// Retries reports whether the reading is certain to process an offset, provided that the log has it.
+func (b Backlog) Retries(offset int64) bool {
+	return b.Began() > 0 && max(b.From, b.MaySkipBelow) <= offset && offset < b.End
+}
+
+// SkipsCopy reports whether the reading skips the copy at an offset, provided that the original exists. The service and fencectl
+// redrive must agree on this. origin is the backlog of the original's input.
+func (b Backlog) SkipsCopy(offset int64, origin Backlog, originalOffset int64) bool {
+	return b.Began() == origin.Began() && b.Retries(offset) && origin.Retries(originalOffset)
 }
 
 // IsRebuild reports whether the service processes the events of the range again.
@@ -44,6 +62,8 @@ func (b Backlog) MayContain(offset int64) bool {
 
 func (b Backlog) String() string {
 	switch {
+	case b.BeganAt > 0: // a reader that does not know this form reads only the range
+		return fmt.Sprintf("%d-%d,0,0,%d", b.From, b.End, b.BeganAt)
 	case !b.IsRebuild():
 		return fmt.Sprintf("%d-%d", b.From, b.End)
 	case b.MaySkipBelow == 0:
@@ -55,11 +75,13 @@ func (b Backlog) String() string {
 
 func parseBacklog(text string) Backlog {
 	offsets, rest, _ := strings.Cut(text, ",")
-	rebuiltAt, maySkipBelow, _ := strings.Cut(rest, ",")
+	rebuiltAt, rest, _ := strings.Cut(rest, ",")
+	maySkipBelow, beganAt, _ := strings.Cut(rest, ",")
 	from, end, _ := strings.Cut(offsets, "-")
 	b := Backlog{From: parseOffset([]byte(from)), End: parseOffset([]byte(end))}
 	b.RebuiltAt = max(parseOffset([]byte(rebuiltAt)), 0)
 	b.MaySkipBelow = max(parseOffset([]byte(maySkipBelow)), 0)
+	b.BeganAt = max(parseOffset([]byte(beganAt)), 0)
 	if b.From < 0 || b.End <= b.From {
 		return Backlog{}
 	}

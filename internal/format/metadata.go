@@ -69,7 +69,7 @@ type Metadata struct {
 	Jump int64
 	// ArrivalDelay is the most by which an event's arrival time has exceeded its timestamp, in milliseconds; 0 if unknown.
 	ArrivalDelay int64
-	// Backlog is zero once the committed offset has reached its end. The backlog of a rebuild stays, for fencectl redrive.
+	// Backlog is zero once the committed offset has reached its end. A backlog with RebuiltAt stays, for fencectl redrive.
 	Backlog Backlog
 	// Watermark is the highest watermark by which a flow may have fired timers, in milliseconds since 1970; 0 if
 	// there is none. It can be ahead of the committed offsets. An input that is added later starts at this time.

@@ -68,15 +68,16 @@ const RecordOverhead = 256
 
 // FilterControlRecords removes transaction markers from polled records, in place, and returns the
 // remaining events and the gaps around them. *next is the offset expected for the first record; it
-// is advanced past the last one.
-func FilterControlRecords(records []*kgo.Record, next *int64) (events Batch, found gaps) {
+// is advanced past the last one. The records at the skipped offsets are removed like markers.
+func FilterControlRecords(records []*kgo.Record, next *int64, skipped map[int64]bool) (events Batch, found gaps) {
 	expected := *next
 	var kept, bytes int
 	for i, r := range records {
 		from := expected
 		expected = r.Offset + 1
 
-		if r.Attrs.IsControl() || format.IsCheckpoint(r) { // the input may be the snapshot topic of another service
+		isSkipped := skipped != nil && skipped[r.Offset]
+		if isSkipped || r.Attrs.IsControl() || format.IsCheckpoint(r) { // the input may be the snapshot topic of another service
 			found = found.add(gap{from, After(r)})
 			continue
 		}

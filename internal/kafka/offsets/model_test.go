@@ -91,7 +91,7 @@ func (h *history) poll(n int) {
 	if len(polled) == 0 {
 		return
 	}
-	in, between := FilterControlRecords(polled, &h.read)
+	in, between := FilterControlRecords(polled, &h.read, nil)
 	h.o.AddGaps(between)
 	h.events = append(h.events, in.Records...)
 }
@@ -153,7 +153,7 @@ func TestNumberOfGapsIsBounded(t *testing.T) {
 	next, last := int64(0), &kgo.Record{}
 	for at := int64(0); at < 6*maxGaps; at += 3 { // an event, an aborted record, a marker
 		last = &kgo.Record{Offset: at}
-		_, between := FilterControlRecords([]*kgo.Record{last, marker(at+2, 0)}, &next)
+		_, between := FilterControlRecords([]*kgo.Record{last, marker(at+2, 0)}, &next, nil)
 		o.AddGaps(between)
 	}
 	require.Len(t, o.mu.gaps, maxGaps)

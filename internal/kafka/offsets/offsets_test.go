@@ -87,7 +87,7 @@ func TestTrackerIsSafeForConcurrentUse(t *testing.T) {
 func TestABatchCountsTheMemoryOfItsHeaders(t *testing.T) {
 	record := &kgo.Record{Headers: make([]kgo.RecordHeader, 500)}
 
-	batch, _ := FilterControlRecords([]*kgo.Record{record}, new(int64))
+	batch, _ := FilterControlRecords([]*kgo.Record{record}, new(int64), nil)
 
 	require.Equal(t, RecordOverhead+500*int(unsafe.Sizeof(record.Headers[0])), batch.Bytes)
 }

@@ -1,61 +1,128 @@
 package consumer
 
 import (
+	"hash/maphash"
+
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/base/repeats"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// Backlogs has what the inputs of one partition need to recognize a replayed dead letter whose original the service reads too.
+// This file keeps a service from processing both an event and the copy that fencectl redrive has made of it.
+//
+// The invariant: in one reading of the inputs, an event either takes effect once, or has a dead letter that fencectl redrive will replay.
+//
+// For example, offset 5 fails, and its copy at offset 9 succeeds. A rebuild retries offset 5, and so skips offset 9. If offset 5 fails
+// again, fencectl redrive finds the copy, but also sees from the committed format.Backlog that the copy was skipped.
+
+// Backlogs has what the inputs of one partition need to skip a copy whose original the service reads too.
 type Backlogs struct {
 	ByTopic map[string]format.Backlog
 	Step    string // the group of a job's step; empty for other services
+
+	// Read visits the partition of an input from an offset on, while visit returns true. It blocks, and retries transient errors.
+	Read func(topic string, from int64, visit func(*kgo.Record) bool) error
+	// OnSkip is called with a copy's backlog before the offset can pass the copy.
+	OnSkip func(format.Backlog)
 }
 
-// mayDuplicateOriginal reports whether a record in its input's backlog is a copy of an event that the service may also read.
-func (b Backlogs) mayDuplicateOriginal(r *kgo.Record) bool {
+// SkipDuplicates makes the input drop the copies whose originals the service reads too. Call it before the first Poll.
+func (in *InputPartition) SkipDuplicates(backlogs Backlogs) { in.backlogs.Store(&backlogs) }
+
+// findDuplicates returns the offsets of the fetched records to skip. It blocks while it reads their originals.
+func (in *InputPartition) findDuplicates(records []*kgo.Record) (duplicates map[int64]bool, _ error) {
+	b := in.backlogs.Load()
+	if b == nil {
+		return nil, nil
+	}
+
+	backlog := b.ByTopic[in.Topic.Name]
+	originals := originalCache{read: b.Read}
+	for _, r := range records {
+		if r.Offset >= backlog.End {
+			break
+		}
+		topic, offset, mayBeRead := b.originalOf(r)
+		if !mayBeRead {
+			continue
+		}
+
+		followsOriginal := topic != r.Topic || offset < r.Offset // a mirror can have other offsets
+		if !followsOriginal || !backlog.SkipsCopy(r.Offset, b.ByTopic[topic], offset) {
+			in.warnOfDuplicate(r)
+			continue
+		}
+
+		digest, exists, err := originals.digestAt(topic, offset)
+		switch {
+		case err != nil:
+			return nil, err
+		case !exists: // retention or compaction has left only the copy
+		case digest != digestOf(r):
+			in.warnOfDuplicate(r)
+		default:
+			if duplicates == nil {
+				duplicates = make(map[int64]bool)
+				b.OnSkip(backlog)
+			}
+			duplicates[r.Offset] = true
+		}
+	}
+	return duplicates, nil
+}
+
+// originalOf reports whether r is a copy of an event that the service may also read. The offset can be format.Unknown.
+func (b *Backlogs) originalOf(r *kgo.Record) (topic string, offset int64, mayBeRead bool) {
 	if b.Step != "" && format.IsForOtherSteps(r, b.Step) {
-		return false
+		return "", 0, false
 	}
 
 	original := format.LastHeader(r.Headers, format.FlowOriginal)
 	if original == nil { // a copy without this header is marked only if it is for a job
-		return format.LastHeader(r.Headers, format.StreamRedrive) != nil && b.ByTopic[r.Topic].IsRebuild()
+		return r.Topic, format.Unknown, format.LastHeader(r.Headers, format.StreamRedrive) != nil && b.ByTopic[r.Topic].IsRebuild()
 	}
 
 	topic, partition, offset := format.ParseOriginal(original)
 	if partition != r.Partition { // the backlog of that partition is not known here
 		offset = format.Unknown
 	}
-	isSameReading := b.ByTopic[topic].RebuiltAt == b.ByTopic[r.Topic].RebuiltAt // an input can be added after a rebuild
-	return isSameReading && b.ByTopic[topic].MayContain(offset)
+	isSameReading := b.ByTopic[topic].Began() == b.ByTopic[r.Topic].Began() // an input can be added later
+	return topic, offset, isSameReading && b.ByTopic[topic].MayContain(offset)
 }
 
-// WarnOfDuplicates makes the input warn of replayed dead letters whose originals the service reads too. Call it before the first Poll.
-func (in *InputPartition) WarnOfDuplicates(backlogs Backlogs) {
-	in.mu.Lock()
-	defer in.mu.Unlock()
-	in.mu.backlogs = backlogs
+// warnOfDuplicate logs a copy that is processed, because skipping it could lose the event.
+func (in *InputPartition) warnOfDuplicate(r *kgo.Record) {
+	in.log.WarnContext(repeats.Limited, "cannot tell whether the service processes both a replayed dead letter and its original, so the event may count twice; "+
+		"check the state of the record's key", "input", r.Topic, "offset", r.Offset, "original", string(format.LastHeader(r.Headers, format.FlowOriginal)))
 }
 
-// warnOfDuplicatesLocked logs the replayed dead letters whose originals the service may read too. It skips none, because the
-// original may fail again, or compaction may have removed it.
-func (in *InputPartition) warnOfDuplicatesLocked(records []*kgo.Record) {
-	if len(records) == 0 {
-		return
-	}
+// cachedOffsets is how many offsets an originalCache reads at once, because failures come in bursts.
+const cachedOffsets = 256
 
-	end := in.mu.backlogs.ByTopic[records[0].Topic].End
-	for _, r := range records {
-		if r.Offset >= end {
-			return
-		}
-		if !in.mu.backlogs.mayDuplicateOriginal(r) {
-			continue
-		}
-		in.log.WarnContext(repeats.Limited, "the service is reading both a replayed dead letter and its original, so the event may count twice; "+
-			"correct the keys of the records with the header "+format.FlowOriginal+" or "+format.StreamRedrive+", or reprocess a copy of the input without those records",
-			"input", r.Topic, "offset", r.Offset, "original", string(format.LastHeader(r.Headers, format.FlowOriginal)))
+// originalCache has the digests of the records in one range of offsets.
+type originalCache struct {
+	read    func(topic string, from int64, visit func(*kgo.Record) bool) error
+	topic   string
+	from    int64
+	digests map[int64]uint64
+}
+
+func (c *originalCache) digestAt(topic string, offset int64) (digest uint64, exists bool, err error) {
+	if topic != c.topic || offset < c.from || offset >= c.from+cachedOffsets {
+		c.topic, c.from, c.digests = topic, offset, make(map[int64]uint64)
+		err = c.read(topic, offset, func(r *kgo.Record) bool {
+			c.digests[r.Offset] = digestOf(r)
+			return r.Offset+1 < offset+cachedOffsets
+		})
 	}
+	digest, exists = c.digests[offset]
+	return digest, exists, err
+}
+
+var digestSeed = maphash.MakeSeed()
+
+// digestOf covers what a copy shares with its original. The timestamp can differ.
+func digestOf(r *kgo.Record) uint64 {
+	return maphash.Comparable(digestSeed, [2]string{string(r.Key), string(r.Value)})
 }

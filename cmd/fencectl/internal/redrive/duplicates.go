@@ -5,8 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -15,21 +17,24 @@ import (
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
-// This file keeps a record that has several dead letters, as after an offset reset, from being replayed more than once.
+// This file keeps a record from being replayed twice, because it has several dead letters, or because the group's progress has expired.
 //
-// The invariant: a target topic, or an addressee in a job, gets a record at most once for all of its retained dead letters. A letter
-// counts as a duplicate only if the record's copy is committed, or if the same transaction attempts that copy.
+// The invariant: for all of a record's retained dead letters, each reading of a target topic, or of an addressee in a job, gets one copy.
+// A letter counts as a duplicate only if the record's copy is committed, or if the same transaction attempts that copy. A rebuild is a
+// new reading: it skips the earlier copies, so those do not count for a record that has failed in the rebuild.
 //
 // The group's progress is no evidence of a copy, because it also passes letters that were skipped or withheld. The evidence is the
-// copy itself, or a job's receipt. If the progress has passed another letter of the record that the filters select, and the evidence
-// may be missing, the letter is withheld and reported. A letter that the filters reject may belong to another service.
+// copy itself, or a job's receipt. If that may be missing, a letter is withheld and reported in two cases: the progress has passed another
+// letter of the record that the filters select, or the progress may have expired. A letter that the filters reject may belong to another
+// service.
 //
-// A letter without an original offset is never a duplicate, because equal events can be different records.
+// Equal events without an original offset can be different records, so each of their copies accounts for one letter.
 
-// errDuplicate is the reason to leave out a letter whose record was replayed for another letter. It is not a failure.
-var errDuplicate = errors.New("another dead letter of the record was replayed")
+// errDuplicate is the reason to leave out a letter whose record was replayed before. It is not a failure.
+var errDuplicate = errors.New("the record was replayed before")
 
 // content has the digests of a record's key and value.
 type content struct {
@@ -71,8 +76,7 @@ type letterRef struct {
 	isSelected        bool  // it passes the filters
 }
 
-// duplicateIndex knows the original positions that a pending dead letter shares with another dead letter, and which of those records
-// were replayed.
+// duplicateIndex knows the records of the pending dead letters, and which of those records were replayed.
 type duplicateIndex struct {
 	cfg     *Config
 	client  *cluster.Client
@@ -80,9 +84,14 @@ type duplicateIndex struct {
 	targets *targetSet
 
 	// These are constant once build has returned.
-	letters    map[position][]letterRef // the letters of each original position that has several
-	jobLetters map[string]recordID      // the record of each job's letter in letters, by DeadLetter.id
-	ends       map[int32]int64          // the offset after the last indexed pending letter of each partition
+	letters     map[position][]letterRef // the letters of each original position that has a pending letter
+	jobLetters  map[string]recordID      // the record of each job's letter in letters, by DeadLetter.id
+	ends        map[int32]int64          // the offset after the last indexed pending letter of each partition
+	hadProgress map[int32]bool           // the partitions for which the group had an offset
+	oldest      int64                    // the lowest timestamp of the indexed letters and their originals
+
+	// unlocated has the number of copies of each event without an offset, less its letters that are passed or planned. Replay ignores it.
+	unlocated map[recordID]int
 
 	takenOver chan struct{} // closed once Replay has fenced the earlier runs in all partitions
 
@@ -90,25 +99,30 @@ type duplicateIndex struct {
 	// NewPlan runs in one goroutine, and does not lock it.
 	mu       sync.Mutex
 	progress map[int32]int64          // letters below these offsets may have been replayed without an entry in replayed
-	replayed replaySet                // the committed replays of this run, and those that receipts show
+	replayed replaySet                // the committed replays of this run
+	receipts map[replayID]int64       // the timestamp of the newest receipt of each replay
 	copies   map[position][]foundCopy // the copies that the searches have found, by original position
 	searches map[string]*search       // by topic
 }
 
 func newDuplicateIndex(cfg *Config, client *cluster.Client, topics *topicCache, targets *targetSet) *duplicateIndex {
 	return &duplicateIndex{
-		cfg:        cfg,
-		client:     client,
-		topics:     topics,
-		targets:    targets,
-		letters:    make(map[position][]letterRef),
-		jobLetters: make(map[string]recordID),
-		ends:       make(map[int32]int64),
-		takenOver:  make(chan struct{}),
-		progress:   make(map[int32]int64),
-		replayed:   make(replaySet),
-		copies:     make(map[position][]foundCopy),
-		searches:   make(map[string]*search),
+		cfg:         cfg,
+		client:      client,
+		topics:      topics,
+		targets:     targets,
+		letters:     make(map[position][]letterRef),
+		jobLetters:  make(map[string]recordID),
+		ends:        make(map[int32]int64),
+		hadProgress: make(map[int32]bool),
+		oldest:      math.MaxInt64,
+		unlocated:   make(map[recordID]int),
+		receipts:    make(map[replayID]int64),
+		takenOver:   make(chan struct{}),
+		progress:    make(map[int32]int64),
+		replayed:    make(replaySet),
+		copies:      make(map[position][]foundCopy),
+		searches:    make(map[string]*search),
 	}
 }
 
@@ -117,6 +131,7 @@ func newDuplicateIndex(cfg *Config, client *cluster.Client, topics *topicCache, 
 func (x *duplicateIndex) build(ctx context.Context, topic kadm.TopicDetail, committed kadm.OffsetResponses, partitions []int32) error {
 	for id, o := range committed[x.cfg.Topic] {
 		x.progress[id] = max(o.At, 0)
+		x.hadProgress[id] = o.At >= 0
 	}
 
 	for _, id := range partitions {
@@ -133,7 +148,7 @@ func (x *duplicateIndex) build(ctx context.Context, topic kadm.TopicDetail, comm
 	for id := range int32(len(topic.Partitions)) {
 		isInRun := slices.Contains(partitions, id)
 		isFullyRead := isInRun && x.progress[id] == 0
-		if isFullyRead || len(x.letters) == 0 {
+		if isFullyRead || len(x.ends) == 0 {
 			continue
 		}
 
@@ -148,17 +163,6 @@ func (x *duplicateIndex) build(ctx context.Context, topic kadm.TopicDetail, comm
 			return err
 		}
 	}
-
-	for at, letters := range x.letters {
-		if len(letters) == 1 {
-			delete(x.letters, at)
-		}
-	}
-	for id, record := range x.jobLetters {
-		if x.letters[record.position] == nil {
-			delete(x.jobLetters, id)
-		}
-	}
 	return nil
 }
 
@@ -169,14 +173,21 @@ func (x *duplicateIndex) add(r *kgo.Record, isPending bool) {
 	}
 
 	l, err := parseDeadLetter(r)
-	if err != nil || l.OriginalOffset < 0 || l.isLateEvent() { // firstLateRecords covers the late events
+	if err != nil || l.OriginalTime.IsZero() || l.isLateEvent() { // firstLateRecords covers the late events
 		return
 	}
 	at := l.originalPosition()
 	if !isPending && x.letters[at] == nil {
+		if l.OriginalOffset < 0 {
+			x.unlocated[l.recordID()]--
+		}
 		return
 	}
 
+	x.oldest = min(x.oldest, l.Timestamp.UnixMilli(), l.OriginalTime.UnixMilli())
+	if l.OriginalOffset < 0 {
+		return
+	}
 	x.letters[at] = append(x.letters[at], letterRef{l.Partition, l.Offset, l.OriginalTime.UnixMilli(), l.Timestamp.UnixMilli(), isPending, x.cfg.selects(l)})
 	if l.isFromJob() {
 		record := l.recordID()
@@ -188,7 +199,9 @@ func (x *duplicateIndex) add(r *kgo.Record, isPending bool) {
 }
 
 // isRepeated reports whether another letter has the original position of l.
-func (x *duplicateIndex) isRepeated(l DeadLetter) bool { return x.letters[l.originalPosition()] != nil }
+func (x *duplicateIndex) isRepeated(l DeadLetter) bool {
+	return len(x.letters[l.originalPosition()]) > 1
+}
 
 // lastFailure returns the timestamp of the newest selected letter of l's record, in Unix milliseconds.
 func (x *duplicateIndex) lastFailure(l DeadLetter) int64 {
@@ -212,18 +225,21 @@ func (x *duplicateIndex) note(l DeadLetter, set replaySet) {
 	}
 }
 
-// otherLetters reports whether the progress has passed another selected letter of l's record, and whether this run ignores
-// another letter for any reason.
-func (x *duplicateIndex) otherLetters(l DeadLetter) (isPassed, isIgnored bool) {
-	for _, other := range x.letters[l.originalPosition()] {
+// hasPassedAnother reports whether the progress has passed another selected letter of l's record.
+func (x *duplicateIndex) hasPassedAnother(l DeadLetter) bool {
+	return slices.ContainsFunc(x.letters[l.originalPosition()], func(other letterRef) bool {
 		isSameLetter := other.partition == l.Partition && other.offset == l.Offset
-		if isSameLetter || other.timestamp != l.OriginalTime.UnixMilli() {
-			continue
-		}
-		isPassed = isPassed || (other.isSelected && other.offset < x.progress[other.partition])
-		isIgnored = isIgnored || isPassed || !other.isPending || !other.isSelected
-	}
-	return isPassed, isIgnored
+		isSameRecord := other.timestamp == l.OriginalTime.UnixMilli()
+		return !isSameLetter && isSameRecord && other.isSelected && other.offset < x.progress[other.partition]
+	})
+}
+
+// minOffsetRetention is the lowest default that offsets.retention.minutes has had.
+const minOffsetRetention = 24 * time.Hour
+
+// mayBeForgotten reports whether the group may have replayed l, and its offsets may have expired since.
+func (x *duplicateIndex) mayBeForgotten(l DeadLetter) bool {
+	return !x.hadProgress[l.Partition] && time.Since(l.Timestamp) > minOffsetRetention
 }
 
 // withoutReplayed returns a result of lettersToWrite without the addressees that have had its record, or else the reason to leave it
@@ -237,7 +253,9 @@ func (x *duplicateIndex) withoutReplayed(ctx context.Context, l DeadLetter, unco
 	omitted := record
 	omitted.content = content{isOmitted: true}
 	hasHad := func(addressee string) bool {
-		return uncommitted[replayID{record, addressee}] || x.replayed[replayID{record, addressee}] || x.replayed[replayID{omitted, addressee}]
+		id, omittedID := replayID{record, addressee}, replayID{omitted, addressee}
+		replayedAt := max(x.receipts[id], x.receipts[omittedID])
+		return uncommitted[id] || x.replayed[id] || (replayedAt > 0 && !x.topics.isLostInRebuild(l, addressee, replayedAt, l.Timestamp.UnixMilli()))
 	}
 
 	if !l.isFromJob() {
@@ -282,7 +300,7 @@ type search struct {
 
 // foundCopy is a record with the header format.FlowOriginal.
 type foundCopy struct {
-	topic     string
+	position
 	timestamp int64
 	content   content
 }
@@ -299,11 +317,7 @@ func (x *duplicateIndex) search(ctx context.Context, topic string, read partitio
 
 	t, err := x.client.Topic(kadm.WithAuthorizedOps(ctx), topic) // bypasses the cache
 	for id := int32(0); err == nil && int(id) < len(t.Partitions); id++ {
-		err = read(ctx, t, id, s.next[id], func(r *kgo.Record) (more bool) {
-			x.addEvidence(r)
-			s.next[id] = r.Offset + 1
-			return true
-		})
+		err = x.searchPartition(ctx, s, t, id, read)
 		if err == nil {
 			s.starts[id], _, err = x.client.OffsetRange(ctx, topic, id)
 		}
@@ -311,22 +325,52 @@ func (x *duplicateIndex) search(ctx context.Context, topic string, read partitio
 
 	s.isDenied = errdefs.IsDenied(err)
 	if err != nil && !s.isDenied && !errors.Is(err, kerr.UnknownTopicOrPartition) {
-		return nil, fmt.Errorf("looking for earlier replays of a record that has several dead letters: %w", err)
+		return nil, fmt.Errorf("looking for earlier replays: %w", err)
 	}
 	s.isCurrent = true
 	return s, nil
 }
 
+// clockTolerance is how far the clock of an earlier run may have been behind those of the services and producers.
+const clockTolerance = time.Hour
+
+// searchPartition leaves out the records that are older than all letters and originals, because a copy has the time of its original
+// or of its replay.
+func (x *duplicateIndex) searchPartition(ctx context.Context, s *search, t kadm.TopicDetail, id int32, read partitionReader) error {
+	if since := x.oldest - clockTolerance.Milliseconds(); s.next[id] == 0 && since > 0 {
+		first, err := wire.ListOffset(ctx, x.client.Kafka, t.Topic, id, since, false)
+		if err != nil || first < 0 {
+			return err
+		}
+		s.next[id] = first
+	}
+
+	return read(ctx, t, id, s.next[id], func(r *kgo.Record) (more bool) {
+		x.addEvidence(r)
+		s.next[id] = r.Offset + 1
+		return true
+	})
+}
+
 func (x *duplicateIndex) addEvidence(r *kgo.Record) {
+	if x.cfg.OnIndexed != nil {
+		x.cfg.OnIndexed()
+	}
+
 	record, isReceipt := x.jobLetters[string(format.LastHeader(r.Headers, format.StreamLetter))]
 	if isReceipt {
-		x.replayed.add(record, parseAddress(r).addressees()...)
+		for _, addressee := range parseAddress(r).addressees() {
+			x.receipts[replayID{record, addressee}] = r.Timestamp.UnixMilli()
+		}
 	}
 
 	topic, partition, offset := format.ParseOriginal(format.LastHeader(r.Headers, format.FlowOriginal))
 	original := position{TopicPartition{topic, partition}, offset}
 	if x.letters[original] != nil {
-		x.copies[original] = append(x.copies[original], foundCopy{r.Topic, r.Timestamp.UnixMilli(), contentOf(r)})
+		at := position{TopicPartition{r.Topic, r.Partition}, r.Offset}
+		x.copies[original] = append(x.copies[original], foundCopy{at, r.Timestamp.UnixMilli(), contentOf(r)})
+	} else if topic != "" && offset == format.Unknown {
+		x.unlocated[recordID{position: original, timestamp: r.Timestamp.UnixMilli(), content: contentOf(r)}]++
 	}
 }
 
@@ -338,8 +382,7 @@ func (x *duplicateIndex) checkReceipts(ctx context.Context, l DeadLetter, read p
 		return nil, err
 	}
 
-	isPassed, _ := x.otherLetters(l)
-	if isPassed && (s.isDenied || s.starts[0] > 0) {
+	if x.hasPassedAnother(l) && (s.isDenied || s.starts[0] > 0) {
 		return x.mayBeReplayed("the oldest records of topic %s are deleted or may not be read", topic), nil
 	}
 	return nil, nil
@@ -347,21 +390,25 @@ func (x *duplicateIndex) checkReceipts(ctx context.Context, l DeadLetter, read p
 
 // checkEarlierCopies returns the reason to leave out a letter that no job has written, or nil.
 func (x *duplicateIndex) checkEarlierCopies(ctx context.Context, l DeadLetter, read partitionReader) (reason, err error) {
-	isPassed, isIgnored := x.otherLetters(l)
-	if !isIgnored { // the run handles all letters of the record, so it need not read the target
-		return nil, nil
-	}
-
 	topic := x.cfg.topicFor(l)
 	s, err := x.search(ctx, topic, read)
 	if err != nil {
 		return nil, err
 	}
-	isCopied, mayBeCopied := x.findCopy(l, topic)
+	readers, err := x.topics.readersOf(ctx, topic)
+	if err != nil {
+		return nil, err
+	}
+
+	isCopied, mayBeCopied := x.findCopy(l, topic, readers)
+	if l.OriginalOffset < 0 {
+		isCopied = x.unlocated[l.recordID()] > 0
+		x.unlocated[l.recordID()]--
+	}
 	if isCopied {
 		return errDuplicate, nil
 	}
-	if !isPassed { // with these filters, the group has replayed no letter of the record
+	if !x.hasPassedAnother(l) && !x.mayBeForgotten(l) { // with these filters, the group has replayed no letter of the record
 		return nil, nil
 	}
 
@@ -384,17 +431,12 @@ func (x *duplicateIndex) checkEarlierCopies(ctx context.Context, l DeadLetter, r
 	case mayBeCompacted && !isGuarded:
 		return x.mayBeReplayed("topic %s may be compacted", topic), nil
 	}
-	return x.checkOtherInputs(ctx, l, read)
+	return x.checkOtherInputs(ctx, l, readers, read)
 }
 
 // checkOtherInputs returns the reason to withhold l if a run with another target has replayed it to a service that reads this target.
 // The letter is no certain duplicate, because it may be that of another service.
-func (x *duplicateIndex) checkOtherInputs(ctx context.Context, l DeadLetter, read partitionReader) (reason, err error) {
-	readers, err := x.topics.readersOf(ctx, x.cfg.topicFor(l))
-	if err != nil {
-		return nil, err
-	}
-
+func (x *duplicateIndex) checkOtherInputs(ctx context.Context, l DeadLetter, readers []reader, read partitionReader) (reason, err error) {
 	for _, r := range readers {
 		if !r.isService {
 			continue
@@ -407,7 +449,7 @@ func (x *duplicateIndex) checkOtherInputs(ctx context.Context, l DeadLetter, rea
 			if s.isDenied {
 				return x.mayBeReplayed("topic %s, an input of group %s, may not be read", input, r.group), nil
 			}
-			if _, mayBeCopied := x.findCopy(l, input); mayBeCopied {
+			if _, mayBeCopied := x.findCopy(l, input, readers); mayBeCopied {
 				return x.mayBeReplayed("group %s has a copy in another input, topic %s", r.group, input), nil
 			}
 		}
@@ -415,14 +457,19 @@ func (x *duplicateIndex) checkOtherInputs(ctx context.Context, l DeadLetter, rea
 	return nil, nil
 }
 
-// findCopy reports whether a searched topic certainly has a copy of l's record, and whether it possibly has one.
-func (x *duplicateIndex) findCopy(l DeadLetter, topic string) (isCopied, mayBeCopied bool) {
+// findCopy reports whether a searched topic certainly has a copy of l's record, and whether it possibly has one. It ignores a copy
+// that one of the readers has skipped in a reading in which the record has failed.
+func (x *duplicateIndex) findCopy(l DeadLetter, topic string, readers []reader) (isCopied, mayBeCopied bool) {
 	record := l.recordID()
 
 	// --now and LogAppendTime replace a copy's timestamp, which matters only if a recreated topic has had several records at the position.
 	isPositionReused := slices.ContainsFunc(x.letters[record.position], func(other letterRef) bool { return other.timestamp != record.timestamp })
 	for _, c := range x.copies[record.position] {
-		if c.topic == topic && c.content == record.content {
+		isSkipped := slices.ContainsFunc(readers, func(r reader) bool {
+			backlog := r.backlogAt(c.TopicPartition)
+			return backlog.SkipsCopy(c.offset, r.backlogAt(l.Original), l.OriginalOffset) && x.lastFailure(l) >= backlog.Began()
+		})
+		if c.Topic == topic && c.content == record.content && !isSkipped {
 			mayBeCopied = true
 			isCopied = isCopied || c.timestamp == record.timestamp || !isPositionReused
 		}
@@ -435,7 +482,7 @@ func (x *duplicateIndex) mayBeReplayed(format string, args ...any) error {
 	if x.cfg.AllowDuplicates {
 		return nil
 	}
-	return fmt.Errorf("an earlier run may have replayed another dead letter of the record, and %s; if the event is still missing, pass --allow-duplicates; "+
+	return fmt.Errorf("an earlier run may have replayed the record, and %s; if the event is still missing, pass --allow-duplicates; "+
 		"if the progress has passed this dead letter, also pass an unused --group and --match, and check with --dry-run that no other record matches",
 		fmt.Sprintf(format, args...))
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 
@@ -32,13 +33,15 @@ type Plan struct {
 	lastOffsets map[int32]int64    // the last offset to process, for each partition with pending dead letters
 	targets     *targetSet         // the limits of each target topic, and statistics about its planned records
 	withheld    withheldDeliveries // the addressees that must not get a letter, each with the reason
-	duplicates  *duplicateIndex    // the records that have several letters
-	planned     replaySet          // the planned replays of those records
+	duplicates  *duplicateIndex    // the records of the pending letters, and their earlier copies
+	planned     replaySet          // the planned replays of the records that have several letters
+	replayedAt  map[delivery]int64 // the timestamp of each receipt in a job's redrive topic
 
 	// jobs has the description of each job that has a selected letter, and follows its replayed records. The key is the job's name.
 	// Replay adds the records under replayer.mu.
 	jobs          map[string]*outcomeWatcher
-	redriveTopics map[string]bool // whether each job's redrive topic exists, by topic name; Replay creates the missing topics
+	redriveTopics map[string]bool  // whether each job's redrive topic exists, by topic name; Replay creates the missing topics
+	receiptsFrom  map[string]int64 // by job, the time before which receipts may have been deleted; 0 if none were
 
 	// These are nil until the plan meets a job's late event. indexLateRecords then fills them from the whole topic.
 	firstLateRecords firstLateRecords      // the late record that is replayed for each missed event
@@ -62,8 +65,10 @@ func NewPlan(ctx context.Context, client *cluster.Client, cfg Config, t kadm.Top
 		lastOffsets:     make(map[int32]int64),
 		withheld:        make(withheldDeliveries),
 		planned:         make(replaySet),
+		replayedAt:      make(map[delivery]int64),
 		jobs:            make(map[string]*outcomeWatcher),
 		redriveTopics:   make(map[string]bool),
+		receiptsFrom:    make(map[string]int64),
 		checkedTargets:  make(map[[2]string]bool),
 		duplicateErrors: make(map[[2]string]error),
 		printedNotes:    make(map[string]bool),
@@ -79,7 +84,6 @@ func NewPlan(ctx context.Context, client *cluster.Client, cfg Config, t kadm.Top
 		return nil, err
 	}
 
-	mayRepeat := len(committed[p.cfg.Topic]) == 0
 	originals := newOriginalReader(client)
 	for _, id := range partitions {
 		if p.cfg.MaxRecords > 0 && p.Tally.TotalReplayed() >= p.cfg.MaxRecords {
@@ -101,11 +105,6 @@ func NewPlan(ctx context.Context, client *cluster.Client, cfg Config, t kadm.Top
 			case !p.cfg.selects(l):
 				p.Tally.Skipped++
 			default:
-				if mayRepeat && !l.isFromJob() { // a job's redrive topic shows what was replayed
-					mayRepeat = false
-					p.client.Note("group %s has no offsets for topic %s, so it starts at the earliest dead letter; if it has run before, its offsets have expired (offsets.retention.minutes) and dead letters would be replayed again",
-						p.cfg.Group, p.cfg.Topic)
-				}
 				if lookupErr = p.add(ctx, l, originals); lookupErr != nil {
 					return false
 				}
@@ -137,10 +136,13 @@ func (p *Plan) committedOffsets(ctx context.Context) (kadm.OffsetResponses, erro
 
 // add plans a selected dead letter.
 func (p *Plan) add(ctx context.Context, l DeadLetter, originals *originalReader) error {
+	if err := p.withhold(ctx, l); err != nil {
+		return err
+	}
 	if err := p.indexLateRecords(ctx, l); err != nil {
 		return err
 	}
-	if err := p.withhold(ctx, l); err != nil {
+	if err := p.withholdCopied(ctx, l, originals); err != nil {
 		return err
 	}
 	if err := p.checkDuplicates(ctx, l); err != nil {
@@ -211,7 +213,7 @@ func (p *Plan) lettersToWrite(ctx context.Context, l DeadLetter, originals *orig
 		reasons = append(reasons, err)
 	}
 	for _, reason := range reasons {
-		tally.addFailure(l, reason)
+		tally.addLeftOut(l, reason)
 	}
 	if len(parts)+len(reasons) == 0 {
 		tally.Skipped++
@@ -219,25 +221,41 @@ func (p *Plan) lettersToWrite(ctx context.Context, l DeadLetter, originals *orig
 	return parts, nil
 }
 
-// indexLateRecords adds a late event to p.firstLateRecords. For the first one, it reads the whole topic, including what was replayed.
+// indexLateRecords fills p.firstLateRecords when the plan meets its first late event. It reads the whole topic, including what was replayed.
 func (p *Plan) indexLateRecords(ctx context.Context, l DeadLetter) error {
-	if l.isLateEvent() && p.firstLateRecords == nil {
-		p.firstLateRecords = make(firstLateRecords)
-		p.lastMissedAt = make(map[missedEvent]int64)
-		for id := range int32(len(p.topic.Partitions)) {
-			err := p.client.ReadCommittedFrom(ctx, p.topic, id, 0, func(r *kgo.Record) bool {
-				if other, err := parseDeadLetter(r); err == nil {
-					p.firstLateRecords.add(other)
-					p.updateLastMissedAt(other)
-				}
-				return true
-			})
-			if err != nil {
-				return err
+	if !l.isLateEvent() || p.firstLateRecords != nil {
+		return nil
+	}
+	p.firstLateRecords = make(firstLateRecords)
+	p.lastMissedAt = make(map[missedEvent]int64)
+
+	// If a rebuild has undone a replay, the first late record after that replay takes the place of the earlier late records.
+	undoneAt := make(map[missedEvent]int64)
+	add := func(r *kgo.Record) bool {
+		late, err := parseDeadLetter(r)
+		if err != nil {
+			return true
+		}
+		p.updateLastMissedAt(late)
+
+		isSettled := func(addressee string) bool {
+			replayedAt := p.replayedAt[delivery{late.id(), addressee}]
+			if replayedAt > 0 && p.topics.isLostInRebuild(late, addressee, replayedAt, math.MaxInt64) {
+				undoneAt[late.missedBy(addressee)] = replayedAt
 			}
+			return late.Timestamp.UnixMilli() <= undoneAt[late.missedBy(addressee)]
+		}
+		late.outputsAndLinks = slices.DeleteFunc(late.outputsAndLinks, isSettled)
+		late.stepGroups = slices.DeleteFunc(late.stepGroups, isSettled)
+		p.firstLateRecords.add(late)
+		return true
+	}
+
+	for id := range int32(len(p.topic.Partitions)) {
+		if err := p.client.ReadCommittedFrom(ctx, p.topic, id, 0, add); err != nil {
+			return err
 		}
 	}
-	p.firstLateRecords.add(l)
 	return nil
 }
 
@@ -256,10 +274,11 @@ func (p *Plan) describeJob(ctx context.Context, name string) (definition.Descrip
 		return w.job, nil
 	}
 	stored, err := p.client.Definition(ctx, name)
-	if err == nil {
-		p.jobs[name] = newOutcomeWatcher(p.client, stored.Description)
+	if err != nil {
+		return stored.Description, err
 	}
-	return stored.Description, err
+	p.jobs[name] = newOutcomeWatcher(p.client, stored.Description)
+	return stored.Description, p.topics.readStepsOf(ctx, stored.Description)
 }
 
 // checkJob adds a problem if l's job cannot take it. It checks each job and target once.

@@ -1,6 +1,6 @@
 // Package redrive replays records from a dead-letter topic to their original topics, exactly once.
 //
-// NewPlan finds the records that have several dead letters, and validates the dead letters before anything is written.
+// NewPlan finds the records that were replayed before, and validates the dead letters before anything is written.
 // It fixes the last offset to replay in each partition. Dead letters that arrive later, such as replayed records that
 // fail again, are left for the next run, so a redrive always terminates.
 //
@@ -38,7 +38,7 @@ type Config struct {
 	// partitions, and the plan checks that their keys still belong there.
 	Partitioner string
 
-	// OnIndexed, if set, is called by NewPlan for each dead letter that it reads in the search for duplicates.
+	// OnIndexed, if set, is called for each record that is read in the search for duplicates.
 	OnIndexed func()
 	// OnPlanned, if set, is called by NewPlan for each dead letter that it plans to replay.
 	OnPlanned func(l DeadLetter, to TopicPartition)

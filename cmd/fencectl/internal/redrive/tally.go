@@ -8,7 +8,7 @@ type Tally struct {
 	Malformed int                    // invalid records skipped because of Config.SkipMalformed
 	Failures  []Failure              // selected dead letters that cannot be replayed, or that a job has refused again
 
-	Duplicates  int // dead letters that were left out because another dead letter of the same record was replayed
+	Duplicates  int // dead letters that were left out because their record was replayed before
 	Unconfirmed int // those of a job's replayed records whose outcome is not known; see Plan.Confirm
 }
 
@@ -44,7 +44,7 @@ func (t *Tally) addFailure(l DeadLetter, err error) {
 	t.Failures = append(t.Failures, failureOf(l, err))
 }
 
-// addLeftOut counts a letter for which duplicateIndex.withoutReplayed has returned a reason.
+// addLeftOut counts a letter that is a duplicate, or is withheld.
 func (t *Tally) addLeftOut(l DeadLetter, reason error) {
 	if errors.Is(reason, errDuplicate) {
 		t.Duplicates++

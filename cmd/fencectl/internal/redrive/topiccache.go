@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/twmb/franz-go/pkg/kadm"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/internal/base/errdefs"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
@@ -20,10 +22,11 @@ type topicCache struct {
 	client   *cluster.Client
 	settings map[string]map[string]string // by topic; empty if the topic does not exist, and nil if the ACLs hide its configuration
 	readers  map[string][]reader          // by topic, sorted by group
+	steps    map[string]reader            // by group; see readStepsOf
 }
 
 func newTopicCache(client *cluster.Client) *topicCache {
-	return &topicCache{client: client, settings: make(map[string]map[string]string), readers: make(map[string][]reader)}
+	return &topicCache{client: client, settings: make(map[string]map[string]string), readers: make(map[string][]reader), steps: make(map[string]reader)}
 }
 
 // settingsOf returns a topic's configuration, which is empty if the topic does not exist, and nil if the ACLs hide it.
@@ -64,6 +67,34 @@ type reader struct {
 	isStep    bool // the group is a job's step, which skips the copies that are addressed to other steps
 
 	committed kadm.OffsetResponses // for all of the group's topics
+}
+
+// backlogAt returns the offsets that a partition already had when the reader began, or began its rebuild.
+func (r reader) backlogAt(at TopicPartition) format.Backlog {
+	meta, _ := format.ParseMetadata(r.committed[at.Topic][at.Partition].Metadata)
+	return meta.Backlog
+}
+
+// readStepsOf looks up the commits of a job's steps for isLostInRebuild.
+func (c *topicCache) readStepsOf(ctx context.Context, job definition.Description) error {
+	for _, step := range job.Steps {
+		committed, err := c.client.Offsets(ctx, step.Group)
+		if err != nil && !errdefs.IsDenied(err) {
+			return err
+		}
+		c.steps[step.Group] = reader{group: step.Group, committed: committed}
+	}
+	return nil
+}
+
+// isLostInRebuild reports whether the step that passes the record of l to an addressee was rebuilt between a replay and a later failure.
+func (c *topicCache) isLostInRebuild(l DeadLetter, addressee string, replayedAt, failedAt int64) bool {
+	group := addressee
+	if !slices.Contains(l.stepGroups, addressee) {
+		group = string(format.LastHeader(l.Headers, format.StreamStep))
+	}
+	backlog := c.steps[group].backlogAt(l.Original)
+	return backlog.Retries(l.OriginalOffset) && replayedAt < backlog.Began() && backlog.Began() <= failedAt
 }
 
 // readersOf returns the readers of a topic that the ACLs reveal, sorted by group. It looks each topic up once.

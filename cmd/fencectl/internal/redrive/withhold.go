@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -17,9 +18,10 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// This file finds who must not get a replayed record. Plan.add asks three questions, in this order:
+// This file finds who must not get a replayed record. Plan.add asks four questions, in this order:
 //
 //   - withhold: has an addressee in a job had the record, is the addressee gone, or could the record replace newer data there?
+//   - withholdCopied: has an earlier run replayed the letter?
 //   - checkDuplicates: would another service process the event twice?
 //   - withholdRebuilt: has a rebuild or an offset reset retried the event already?
 
@@ -69,6 +71,11 @@ func (p *Plan) withhold(ctx context.Context, l DeadLetter) error {
 	}
 	if err := p.readReceipts(ctx, l.job); err != nil {
 		return err
+	}
+
+	mayLackReceipt := p.receiptsFrom[l.job] > 0 && l.Timestamp.UnixMilli() <= p.receiptsFrom[l.job]
+	if mayLackReceipt && !p.duplicates.hadProgress[l.Partition] && !p.cfg.AllowDuplicates {
+		p.withheld.add(l.id(), p.duplicates.mayBeReplayed("the oldest records of topic %s are deleted", format.RedriveTopic(l.job)), l.addressees()...)
 	}
 
 	job, err := p.describeJob(ctx, l.job)
@@ -132,15 +139,41 @@ func (p *Plan) readReceipts(ctx context.Context, job string) error {
 		return err
 	}
 	if start > 0 {
-		p.client.Note("the oldest records of topic %s were deleted; if %s still has the records that were replayed before then, and group %s is new "+
-			"or its offsets have expired, they would be replayed again", name, p.cfg.Topic, p.cfg.Group)
+		p.receiptsFrom[job] = math.MaxInt64
 	}
 
 	return p.client.ReadCommittedFrom(ctx, t, 0, 0, func(r *kgo.Record) bool {
-		a := parseAddress(r)
-		p.withheld.add(string(format.LastHeader(r.Headers, format.StreamLetter)), nil, a.addressees()...)
+		p.receiptsFrom[job] = min(p.receiptsFrom[job], r.Timestamp.UnixMilli())
+		letter := string(format.LastHeader(r.Headers, format.StreamLetter))
+		for _, addressee := range parseAddress(r).addressees() {
+			p.withheld.add(letter, nil, addressee)
+			p.replayedAt[delivery{letter, addressee}] = r.Timestamp.UnixMilli()
+		}
 		return true
 	})
+}
+
+// withholdCopied withholds the only letter of a record if the target has its copy. Replay need not check again, because a
+// later run of the group moves the progress past the letter. For a job, readReceipts does this.
+func (p *Plan) withholdCopied(ctx context.Context, l DeadLetter, originals *originalReader) error {
+	if l.isFromJob() || p.duplicates.isRepeated(l) {
+		return nil
+	}
+	l, err := originals.restoreOmitted(ctx, l)
+	if errors.Is(err, errOriginalGone) { // lettersToWrite reports that
+		return nil
+	} else if err != nil {
+		return err
+	}
+	if _, err := p.targets.targetFor(ctx, l); err != nil {
+		return err
+	}
+
+	reason, err := p.duplicates.checkEarlierCopies(ctx, l, p.client.ReadCommittedFrom)
+	if reason != nil {
+		p.withheld.add(l.id(), reason, wholeLetter)
+	}
+	return err
 }
 
 // checkDuplicates withholds l, or blocks the replay, if a service that has processed the original would also process the copy.
@@ -258,10 +291,7 @@ func (p *Plan) withholdRebuilt(ctx context.Context, l DeadLetter) error {
 	}
 
 	if !l.isFromJob() {
-		hasTimeOfFailure := l.Attempts > 0 // a letter with only the standard headers does not promise that of its timestamp
-		if !hasTimeOfFailure {
-			p.warnOfRebuilds(l, readers)
-		} else if reason := checkAllRebuilt(l, readers, p.duplicates.lastFailure(l)); reason != nil {
+		if reason := checkAllRebuilt(l, readers, p.duplicates.lastFailure(l)); reason != nil {
 			p.withheld.add(l.id(), reason, wholeLetter)
 		}
 		return nil
@@ -275,22 +305,6 @@ func (p *Plan) withholdRebuilt(ctx context.Context, l DeadLetter) error {
 		}
 	}
 	return nil
-}
-
-// warnOfRebuilds names the readers whose rebuild has read the event of l, whether before or after l was written.
-func (p *Plan) warnOfRebuilds(l DeadLetter, readers []reader) {
-	for _, r := range readers {
-		if backlog := r.backlogOf(l); backlog.IsRebuild() && backlog.MayContain(l.OriginalOffset) {
-			p.noteOnce("WARNING: group %s was rebuilt or reset, which has retried some of these events. "+
-				"A dead letter from before then makes its event count twice, so delete those dead letters first, or correct their keys afterwards", r.group)
-		}
-	}
-}
-
-// backlogOf returns the offsets that the original partition of l already had when the reader began, or began its rebuild.
-func (r reader) backlogOf(l DeadLetter) format.Backlog {
-	meta, _ := format.ParseMetadata(r.committed[l.Original.Topic][l.Original.Partition].Metadata)
-	return meta.Backlog
 }
 
 // checkAllRebuilt returns the reason not to replay a letter that does not name its service, or nil if any service may still need it.
@@ -311,12 +325,12 @@ func checkAllRebuilt(l DeadLetter, readers []reader, missedAt int64) (reason err
 // skippedAdvice applies to a loop's dead letter whose event may have been skipped after an offset reset.
 const skippedAdvice = "print the state that the event changes with fencectl get KEY --snapshots TOPIC; " +
 	"if it lacks the event, run this command again with --allow-duplicates, an unused --group, and --match with a part of the event's error; " +
-	"add --dry-run first, because a new group also repeats earlier replays; " +
+	"add --dry-run first, because a new group also revisits the other withheld records; " +
 	"if the dry run lists a record that must not be replayed, produce the event to its topic yourself instead"
 
 // checkRebuilt returns the reason not to replay l to a reader that last missed the event at the given time, or nil.
 func (r reader) checkRebuilt(l DeadLetter, missedAt int64) error {
-	backlog := r.backlogOf(l)
+	backlog := r.backlogAt(l.Original)
 	isRebuiltSince := backlog.IsRebuild() && backlog.RebuiltAt > missedAt
 	if !isRebuiltSince || !backlog.MayContain(l.OriginalOffset) {
 		return nil
@@ -324,10 +338,13 @@ func (r reader) checkRebuilt(l DeadLetter, missedAt int64) error {
 
 	rebuiltAt := cli.FormatTime(time.UnixMilli(backlog.RebuiltAt))
 	override := "pass --allow-duplicates and an unused --group"
-	if !l.isFromJob() { // only a job's replays have receipts
-		override += "; a new group also repeats earlier replays, so use --match, and check with --dry-run that no other record matches"
+	if !l.isFromJob() {
+		override += ", and select the record with --match"
 	}
 
+	if l.Attempts == 0 && !l.isFromJob() { // a letter with only the standard headers can have the timestamp of its original
+		return fmt.Errorf("group %s was rebuilt or reset at %s, and has retried the event; if the event has failed since then, %s", r.group, rebuiltAt, override)
+	}
 	if l.OriginalOffset == format.Unknown && backlog.From > 0 {
 		return fmt.Errorf("group %s was rebuilt or reset at %s from offset %d, and may have retried the event; if the event is older than that offset, %s",
 			r.group, rebuiltAt, backlog.From, override)
