@@ -125,7 +125,7 @@ type BackfillHealth struct {
 	// Partitions is the number of this member's partitions that have not finished the backfill. Keys and
 	// TotalKeys cover only these partitions, so both decrease when a partition finishes.
 	Partitions int
-	Keys       int64 // the number of keys that are done
+	Keys       int64 // the number of keys that are done; the reader of a FromTable counts offsets instead
 	TotalKeys  int64 // the estimated total number of keys; never less than Keys
 }
 

@@ -24,8 +24,8 @@ import (
 //
 // If you add a field to U, the rows of a computed table are mapped again. The job cannot detect any other
 // change to f, so old results remain until their rows change. To replace the old results, raise the [Revision]
-// of a Regroup or JoinTables directly before or after the MapTable. If there is neither, or if t is a [FromTable],
-// give new names to the operations that store the results, and write the results to new topics.
+// of a Regroup or JoinTables directly before or after the MapTable. If there is neither, give new names to the
+// operations that store the results, and write the results to new topics.
 func MapTable[K comparable, V, U any](t Table[K, V], f func(K, V) (U, bool)) Table[K, U] {
 	return Table[K, U]{table: t.table.MapRows(f != nil, reflect.TypeFor[U](), func(key, value any) (any, bool) {
 		return f(coding.As[K](key), coding.As[V](value))

@@ -46,10 +46,6 @@ func StateCodec[S any](codec flow.Codec[S]) StepOption {
 // [Top] and [OuterJoinTables] take no Revision. To recompute their results, change the Revision of an upstream
 // step, or replace the step as described in docs/jobs/changes.md.
 //
-// Directly downstream of a [FromTable], neither a new revision nor a rollback repairs a wrong foreignKey, a wrong
-// [MapTable] before the step, or a group function that has left rows out. After such a change, give the step and
-// all downstream steps new names, list the old names in [Config.Removed], and write their tables to new topics.
-//
 // Stop all members before you deploy any of these changes. To wait until the results are recomputed, use
 // [Member.CatchUp].
 //
@@ -63,14 +59,17 @@ func StateCodec[S any](codec flow.Codec[S]) StepOption {
 //
 // # What you can change
 //
-// If the step's input is a computed table, the table is sent to the step again. You may then change all of the
-// step's functions, and the function of a MapTable before the step.
+// The step gets its input tables again. You may therefore change all of the step's functions, and the function of
+// a MapTable before the step.
 //
-// If the input is a [FromTable], the step keeps its stored rows. It first waits while the job searches the topic
-// for rows that can no longer be decoded. You may change add and join, and group may move rows or leave more out.
+// If an input is a [FromTable], the job rereads the topic before it takes new records, and sends the last record
+// of each key. A record that can no longer be decoded is handled like any other bad record. A row whose record
+// has expired from the topic is not sent again. Neither is a record that names no codec version, if one of the
+// codec's upgrades would change its row; the job logs the number of these records. With
+// [TableTopic.NewestWins], the job has stored all rows, and sends them all.
 //
 // The job refuses a change of revision in a bounded run, and for a Regroup directly downstream of updating
-// windows. A JoinTables keeps its stored rows of updating windows, as it keeps those of a FromTable.
+// windows. A JoinTables does not get the rows of updating windows again, so only a change of join reaches them.
 func Revision(n int) StepOption { return func(o *stepOptions) { o.set.Revision = &n } }
 
 // Collections gives each key of a fold the given maps, in addition to its state. To access a key's map, pass

@@ -39,6 +39,8 @@ type TableTopic[K comparable, V any] struct {
 	// integer is written in decimal. Any other type uses JSON, and unknown fields are rejected. If a table's
 	// keys were read with a codec, either here or in [ByDecodedKey], they are written with the same codec by
 	// default.
+	//
+	// Once a [FromTable] has read a row, the job refuses another KeyCodec, because the row would keep its old key.
 	KeyCodec flow.Codec[K]
 
 	// NewestWins allows a key to have records in several partitions, which happens, for example, after you add
@@ -79,9 +81,13 @@ type TableTopic[K comparable, V any] struct {
 // [TableTopic.NewestWins]. Without NewestWins, a stateful operation or a Lookup that finds a key in a second
 // partition stops the job.
 //
-// A moved key can also go unnoticed, because a step remembers at most 65,536 deletions, and only in memory. A
-// [Table.To] or [Table.Rows] that is called on the result of FromTable, directly or through MapTable, only logs a
-// warning. "fencectl repartition" does not repair moved keys, because it does not move the topic's records.
+// A [Table.To] or [Table.Rows] that is called on the result of FromTable, directly or through MapTable, stores no
+// keys. It stops the job when partitions are added to the topic, or when a member finds a moved key in its sample
+// of 256 keys.
+//
+// A moved key can therefore go unnoticed. That can also happen to a deleted key, because a step remembers at most
+// 65,536 deletions, and only in memory. "fencectl repartition" does not repair moved keys, because it does not
+// move the topic's records.
 //
 // # Missing rows
 //
@@ -264,8 +270,7 @@ func Lookup[K comparable, E, V any](name string, events Keyed[K, E], table Table
 // events, Regroup frees the window's row, but the row's value remains part of the sum.
 //
 // If a deploy adds a field to the sums, the job recomputes them. If you change add or group, raise the
-// step's [Revision]. If t is a [FromTable] and group must admit rows that it has left out, even in a rollback,
-// give the step a new name instead.
+// step's [Revision].
 func Regroup[K, G comparable, V, A any](name string, t Table[K, V], group func(K, V) (G, bool), add func(sum A, row V, sign int) A,
 	options ...StepOption) Table[G, A] {
 	op := t.table.Begin("Regroup", name, group != nil && add != nil, readOptions(options))
@@ -288,8 +293,7 @@ func Regroup[K, G comparable, V, A any](name string, t Table[K, V], group func(K
 // longer accept events.
 //
 // If a deploy adds a field to the results, the job recomputes them. If you change join or foreignKey, raise the
-// step's [Revision]. If left is a [FromTable] and foreignKey changes, even in a rollback, give the step a new
-// name instead.
+// step's [Revision].
 //
 // # Rapidly changing foreign keys
 //

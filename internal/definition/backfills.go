@@ -16,7 +16,7 @@ type Backfill struct {
 	Recomputed int            `json:",omitempty"` // the last deploy that makes it compute its results again
 	Resent     map[string]int `json:",omitempty"` // by link or output, the last deploy that makes it send all rows there
 	Added      map[string]int `json:",omitempty"` // by link or output, the deploy that has added it
-	Revised    int            `json:",omitempty"` // the last of those deploys that has changed its Revision
+	Revised    int            `json:",omitempty"` // the last of those deploys that has changed its Revision; a topic's reader then resends its rows
 }
 
 // Last returns the highest of the numbers.
@@ -119,7 +119,7 @@ func (d *Definition) keepBackfills(stored Definition) {
 func (d *Definition) RestoreBackfill(s Step, committed format.Backfill) {
 	d.LastBackfill = max(d.LastBackfill, committed.Done)
 	d.Postpones = d.Postpones || committed.Recomputed > 0
-	for _, part := range d.Description.recomputedTogether(s) {
+	for _, part := range append(d.Description.recomputedTogether(s), s.Name) {
 		d.askToRecompute(part, committed.Recomputed)
 		if committed.Revised > 0 {
 			d.updateBackfill(part, committed.Revised, func(b *Backfill) { b.Revised = max(b.Revised, committed.Revised) })

@@ -390,10 +390,13 @@ func (d Description) earlierReader(reader Step, proposed Description) (_ Step, f
 }
 
 // KeyCodecChange is a step that reads the keys of a table's topic with another codec than before.
-type KeyCodecChange struct{ Step, Topic, From, To string }
+type KeyCodecChange struct {
+	Step, From, To string
+	Reader         Step // the stored step that has read the topic so far
+}
 
-// ChangedKeyCodecs returns the tables whose KeyCodec differs between the stored version d and proposed. The change is allowed, because
-// the earlier codec may have produced the same keys, or none at all.
+// ChangedKeyCodecs returns the tables whose KeyCodec differs between the stored version d and proposed. Evolve accepts the change,
+// because only the cluster shows whether the earlier codec has produced a key.
 func (d Description) ChangedKeyCodecs(proposed Description) (changes []KeyCodecChange) {
 	for _, s := range proposed.Steps {
 		old, found := d.earlierReader(s, proposed)
@@ -404,7 +407,7 @@ func (d Description) ChangedKeyCodecs(proposed Description) (changes []KeyCodecC
 		in := s.Inputs[0]
 		earlier := old.input(in.Topic).KeyCodec // a stored description may lack it
 		if earlier != "" && earlier != in.KeyCodec {
-			changes = append(changes, KeyCodecChange{Step: s.Name, Topic: in.Topic, From: earlier, To: in.KeyCodec})
+			changes = append(changes, KeyCodecChange{Step: s.Name, From: earlier, To: in.KeyCodec, Reader: old})
 		}
 	}
 	return changes
@@ -519,7 +522,9 @@ func (s Step) canRunBeside(other Step) bool {
 	}
 
 	for _, in := range s.Inputs {
-		if in.Values != nil && !in.Values.reads(other.input(in.Topic).Values) {
+		theirs := other.input(in.Topic)
+		hasOtherKeys := in.KeyCodec != "" && theirs.KeyCodec != "" && in.KeyCodec != theirs.KeyCodec
+		if hasOtherKeys || (in.Values != nil && !in.Values.reads(theirs.Values)) {
 			return false
 		}
 	}

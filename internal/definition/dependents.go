@@ -58,9 +58,13 @@ func gainsFieldOrChangesSchema(old, proposed *Encoding) bool {
 
 // recheckTopics makes the readers of a step's topics look for rows that no longer decode, before a backfill decodes the stored copies.
 // For a Regroup or JoinTables, a deploy without a backfill stays a rolling restart, and leaves that check to the next backfill.
+// With a new Revision, the readers also send their rows again; see Backfill.Revised.
 func (c *rowChanges) recheckTopics(s Step) {
 	last, _ := c.proposed.Step(s.Operation())
 	for _, in := range s.Inputs {
+		if c.rereadsValues(s, in.Topic) {
+			c.requestRecheck(s, in)
+		}
 		if s.tables.Inputs[in.Topic] != TopicRecords || !s.DerivesFromTables() {
 			continue
 		}
@@ -85,6 +89,12 @@ func (c *rowChanges) recheckTopics(s Step) {
 			setEntry(&c.next.UncheckedRows, in.Topic, true)
 		}
 	}
+}
+
+// rereadsValues reports whether a new Revision passes the rows of a topic through the MapTable or WithCodec before a link again.
+func (c *rowChanges) rereadsValues(s Step, link string) bool {
+	last, _ := c.proposed.Step(s.Operation())
+	return s.tables.Inputs[link] == TopicValues && c.canRecompute(last) && c.proposed.hasOtherRevision(c.stored.Description, s)
 }
 
 // requestRecheck gives a backfill to each step from the reader of a topic up to s. The reader removes the bad rows, and the other steps postpone

@@ -306,6 +306,10 @@ func (s Step) DerivesFromTables() bool {
 	return slices.Contains(kinds, s.Kind) && s.SourceTopic() == ""
 }
 
+func (s Step) hasUpdatingWindows() bool {
+	return s.Kind == KindUpdatingCount || s.Kind == KindUpdatingAggregate
+}
+
 // TimerOffset returns the grace period that is built into the windows or timers of a step that reads a source in any order. It is
 // that of the step's first version.
 func (s Step) TimerOffset() time.Duration {
@@ -370,7 +374,7 @@ type Input struct {
 	AwaitsTable bool `json:",omitempty"` // each record waits until the step's table has all rows written before it
 
 	// These describe the codecs of a FromTable's topic. A stored description may lack both.
-	KeyCodec   string `json:",omitempty"` // identifies the KeyCodec, or is DefaultKeyCodec; a change is logged
+	KeyCodec   string `json:",omitempty"` // identifies the KeyCodec, or is DefaultKeyCodec; it cannot change once a row was read
 	IsDebezium bool   `json:",omitempty"` // the Codec is from package stream/debezium; a deploy cannot change this
 
 	rereadRemedy string // how to make the codec read the topic's older records; empty if it does, and in a stored description

@@ -140,47 +140,33 @@ func (d Description) missedRowsRemedy(s Step) string {
 	return d.NewJobRemedy()
 }
 
-// unappliedChanges returns the changes of an operation's functions that its backfill cannot apply, as a condition to follow "if".
-// last is the operation's last step. The result is "" if the backfill applies every change, or if last is no Regroup or JoinTables.
+// unappliedChanges returns the changes of a JoinTables' functions that a new Revision cannot apply, as a condition to follow "if", or "".
+// last is the operation's last step.
 //
-// Such changes exist because the reader of a topic and updating windows do not send their rows again. An operation keeps neither a row
-// that group has left out, nor the input of a MapTable, and it calls foreignKey only when a row arrives.
+// Such changes exist because updating windows do not send their rows again. A join does not keep the input of a MapTable, and it calls
+// foreignKey only when a row arrives.
 func (d Description) unappliedChanges(last Step) string {
-	if !computesFromRows(last) {
-		return ""
-	}
-
-	var keepsSelection, keepsMappedRows bool
+	var changed []string
 	for _, s := range d.Steps {
 		for _, in := range s.Inputs {
 			sender, _ := d.Step(in.From)
-			bringsTable := s.Operation() == last.Name && s.tables.Inputs[in.Topic] != notATable
-			if !bringsTable || slices.Contains(sender.tables.Resendable, in.Topic) {
+			if last.Kind != KindTableJoin || s.Operation() != last.Name || !sender.hasUpdatingWindows() {
 				continue
 			}
 
-			// foreignKey does not get the rows of the right table.
-			if s.Kind != KindTableMatch {
-				keepsSelection = true
+			if s.Kind != KindTableMatch { // foreignKey does not get the rows of the right table
+				changed = append(changed, "foreignKey")
 			}
-			// The first step of a join can read the left table's topic itself, and then has the MapTable under that topic.
-			if s.MapTables[in.Topic] > 0 || sender.MapTables[sender.SourceTopic()] > 0 {
-				keepsMappedRows = true
+			if s.MapTables[in.Topic] > 0 {
+				changed = append(changed, "a MapTable before the step")
 			}
 		}
 	}
 
-	var changes []string
-	switch {
-	case keepsSelection && last.Kind == KindRegroup:
-		changes = append(changes, "group now admits a row that an earlier version left out")
-	case keepsSelection:
-		changes = append(changes, "foreignKey has changed")
+	if len(changed) == 0 {
+		return ""
 	}
-	if keepsMappedRows {
-		changes = append(changes, "a MapTable before the step has changed")
-	}
-	return strings.Join(changes, ", or ")
+	return strings.Join(slices.Compact(changed), " or ") + " has changed"
 }
 
 // RevisionRemedy advises a new Revision for the operation whose last step is last, and says which changes that would not apply.

@@ -234,7 +234,7 @@ func (c *rowChanges) whyCannotRecompute(s Step) string {
 
 	first, _ := c.proposed.Step(s.Inputs[0].From)
 	sender, _ := c.proposed.Step(first.Inputs[0].From)
-	if sender.Kind == KindUpdatingCount || sender.Kind == KindUpdatingAggregate {
+	if sender.hasUpdatingWindows() {
 		return "it forgets the rows of windows that take no more events"
 	}
 	return ""
@@ -249,8 +249,8 @@ func (c *rowChanges) requestRecompute(last Step) {
 
 // resendInputsAndResults requests that rows be resent into and out of a changed operation, whose final step is last,
 // because the functions that select and map those rows may have changed too. The operation receives its input
-// tables again, and its results pass through each MapTable again. If that cannot apply every change,
-// resendInputsAndResults adds a notice.
+// tables again, and its results pass through each MapTable again. For the tables in topics, see recheckTopics. If that
+// cannot apply every change, resendInputsAndResults adds a notice.
 func (c *rowChanges) resendInputsAndResults(last Step) {
 	c.resendMapped(last)
 
@@ -387,23 +387,28 @@ func (c *rowChanges) changesResults(last Step) bool {
 func (c *rowChanges) handleLostField(s Step, link string, field newField, isNew bool) {
 	last, _ := c.proposed.Step(s.Operation())
 	const lost = "the rows that step %q reads have gained %s, but it has stored only the fields that they had; "
+	remedy := c.proposed.RenameRemedy(s.Name)
+	if s.tables.Inputs[link] == TopicValues && c.canRecompute(last) {
+		remedy = c.proposed.RevisionRemedy(last)
+	}
 
 	switch {
+	case c.rereadsValues(s, link): // the topic's records supply the field
 	case field.isUpgraded:
 		c.addNotice(s, field, "the rows that the step has stored get the field only from the codec's upgrade, until they next change")
 	case field.hasDefault && c.changesResults(last): // the new results would be computed from the default
 		c.refusef(lost+"if the default is right for the rows so far, deploy that field first, and then the change of the results; otherwise %s",
-			last.Name, field.name, c.proposed.RenameRemedy(s.Name))
+			last.Name, field.name, remedy)
 	case field.hasDefault:
 		c.addNotice(s, field, "the rows that the step has stored get the field's default, until they next change")
 	case computesFromRows(last) && !c.changesResults(last): // its functions have no use for the field yet
 		setEntry(&c.next.LostFields, link, field.name)
 		if isNew {
-			c.addNotice(s, field, "the rows that the step has stored lack the field; if its functions use it, "+c.proposed.RenameRemedy(s.Name))
+			c.addNotice(s, field, "the rows that the step has stored lack the field; if its functions use it, "+remedy)
 		}
 	default:
 		c.refusef(lost+"if zero is right for the rows so far, give Table.WithCodec a higher version and an upgrade that returns its input; otherwise %s",
-			last.Name, field.name, c.proposed.RenameRemedy(s.Name))
+			last.Name, field.name, remedy)
 	}
 }
 

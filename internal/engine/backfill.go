@@ -51,8 +51,8 @@ func (b *backfill) resume() {
 	b.topics = plan.TopicsAfter(lastDoneDeploy)
 	b.IsRevision = plan.LastRevision > lastDoneDeploy
 
-	removesRows := d.repairer.rechecksRows() && len(d.repairer.found.rows) > 0
-	hasWork := b.Recomputes || b.topics != nil || removesRows
+	repairsRows := d.repairer.rechecksRows() && d.repairer.found.hasWork()
+	hasWork := b.Recomputes || b.topics != nil || repairsRows
 	if !hasWork {
 		d.p.Metadata().SetBackfill(completedBackfill(progress))
 		return

@@ -251,7 +251,7 @@ type loopState struct {
 	tickDue          bool       // a tick waits or is running
 	ticking          bool       // inFlight belongs to a tick
 	tickBegan        time.Time  // the start of the running or latest tick
-	repairsRows      bool       // the ticks restore or remove missing rows, and nothing is polled until they have
+	repairsRows      bool       // the ticks restore, remove or resend the rows of a topic, and nothing is polled until they have
 	need             timeNeed   // what the partition has last told earlier steps about the times that it waits for
 	releaseErr       error      // why the partition is being released; nil until then
 	finalCommitBegun bool       // the last transaction before the release has begun
@@ -585,7 +585,7 @@ func (d *driver) execute(ctx context.Context, state *loopState, next action) err
 	}
 	switch {
 	case next.tick && state.repairsRows:
-		start(func() error { return d.repairer.repairRows(ctx) }, callbackName("TableTopic.Codec"))
+		start(func() error { return d.repairer.tick(ctx) }, callbackName("TableTopic.Codec"))
 	case next.tick && d.backfill.isRunning(): // a job's step has no Spec.Tick
 		start(func() error { return d.backfill.runPage(ctx) }, callbackName("a function of the backfill"))
 	case next.tick:

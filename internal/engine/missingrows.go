@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"math"
 	"slices"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -22,9 +23,11 @@ import (
 // before the first poll, so no newer record of their keys can come first. Each tick deletes the entries of its rows in its own
 // transaction, so no later owner repeats them.
 //
-// After a change of the rows' type, the same ticks remove the rows that can no longer be decoded.
+// After a change of the rows' type, the same ticks remove the rows that can no longer be decoded. After a new stream.Revision,
+// they then send all current rows again, one missingrows.Page after the other. The progress is an offset in format.Backfill.Keys. It may
+// lag behind, because the later steps ignore a row that they already have.
 
-// rowRepairer finds, restores and removes those rows. It does nothing without Spec.RowReader.
+// rowRepairer finds, restores, removes and resends those rows. It does nothing without Spec.RowReader.
 type rowRepairer struct {
 	d     *driver
 	found rowRepairs // the takeover fills it; afterwards the running tick uses it, or the loop while no tick runs
@@ -32,14 +35,19 @@ type rowRepairer struct {
 
 // rowRepairs is what a takeover has found.
 type rowRepairs struct {
-	rows       []missingrows.Row // those that have yet to be restored or removed, in order
+	rows       []missingrows.Row // those that have yet to be restored, removed or resent, in order
 	restored   int
 	unreadable int
+	notResent  int // see call.RowReader.Resend
+
+	resendFrom, resendEnd int64 // the offsets that no page has covered yet
 
 	// Only the scan uses these.
 	failures  []scanFailure
 	lastCause error
 }
+
+func (r *rowRepairs) hasWork() bool { return len(r.rows) > 0 || r.resendFrom < r.resendEnd }
 
 // scanFailure is a record that was applied earlier, but that a scan could not decode. A later record may have replaced its row.
 type scanFailure struct {
@@ -53,6 +61,8 @@ const (
 	// These limit the rows that are repaired in one transaction.
 	maxRepairRows  = 2000
 	maxRepairBytes = 1 << 20
+	// maxResendKeys limits a page to about 20 MB. Each page reads the rest of the partition.
+	maxResendKeys = 1 << 18
 )
 
 // findMissingRows runs at a takeover, and finds out which of the table rows that earlier owners could not
@@ -77,11 +87,10 @@ func (r *rowRepairer) findMissingRows(ctx context.Context) error {
 	if r.rechecksRows() {
 		scan.Recheck()
 	}
-	next, hasRows := scan.First()
-	for isDone := !hasRows; !isDone; {
-		err := d.p.Retry(ctx, "looking for rows that could not be decoded", func(ctx context.Context) (err error) {
-			next, isDone, err = r.scanPortion(ctx, scan, next)
-			return err
+	var end int64
+	if first, hasRows := scan.First(); hasRows {
+		end, err = r.scanRows(ctx, first, math.MaxInt64, func(key string, record *kgo.Record) error {
+			return scan.Add(key, record.Offset, func() (bool, error) { return r.isReadable(scan, record) })
 		})
 		if err != nil {
 			return err
@@ -97,6 +106,10 @@ func (r *rowRepairer) findMissingRows(ctx context.Context) error {
 		return fmt.Errorf("flow: checking the stored rows of partition %d: %w", d.p.ID(), err)
 	}
 	r.found = rowRepairs{rows: changed, unreadable: scan.Unreadable()}
+	if r.resendsRows() {
+		r.found.resendFrom = d.f.spec.BackfillPlan().Resume(d.p.Metadata().Backfill()).Keys
+		r.found.resendEnd = end
+	}
 	d.env.MissingRows = missingrows.NewSet(offsets, listed, d.p.Metadata().SetMissingRows)
 
 	// The entries differ from the result if newer records have replaced rows, or if only the ranges were stored.
@@ -107,7 +120,7 @@ func (r *rowRepairer) findMissingRows(ctx context.Context) error {
 	}
 
 	switch {
-	case len(changed) > 0:
+	case r.found.hasWork():
 		d.env.MissingRows.Publish(true)
 	case stored.Count > 0:
 		r.finish()
@@ -135,29 +148,35 @@ func (r *rowRepairer) takeEntries() (records []persistence.Snapshot) {
 	return records
 }
 
-// scanPortion adds the records from an offset on to a scan, and returns where to continue, also after an error.
-func (r *rowRepairer) scanPortion(ctx context.Context, scan *missingrows.Scan, from int64) (next int64, isDone bool, err error) {
-	reader := r.d.f.spec.RowReader
+// scanRows passes each record of a row from an offset on to add, up to the offset end or the end of the partition. It retries errors, and
+// returns the offset after the last record.
+func (r *rowRepairer) scanRows(ctx context.Context, from, end int64, add func(key string, record *kgo.Record) error) (next int64, err error) {
 	next = from
-	scanned := 0
-	var recordErr error
-	err = r.d.p.ReadFrom(ctx, r.d.p.Topic(), from, func(record *kgo.Record) bool {
-		var key string
-		if key, recordErr = reader.KeyOf(record); recordErr == nil && key != "" {
-			recordErr = scan.Add(key, record.Offset, func() (bool, error) { return r.isReadable(scan, record) })
-		}
-		if recordErr != nil {
-			return false
-		}
+	for scanned := scanPortion; scanned == scanPortion && err == nil; {
+		err = r.d.p.Retry(ctx, "scanning the table's topic", func(ctx context.Context) error {
+			scanned = 0
+			var recordErr error
+			readErr := r.d.p.ReadFrom(ctx, r.d.p.Topic(), next, func(record *kgo.Record) bool {
+				if record.Offset >= end {
+					return false
+				}
 
-		next = record.Offset + 1
-		scanned++
-		return scanned < scanPortion
-	})
-	if err == nil {
-		err = recordErr
+				var key string
+				if key, recordErr = r.d.f.spec.RowReader.KeyOf(ctx, record); recordErr == nil && key != "" {
+					recordErr = add(key, record)
+				}
+				if recordErr != nil {
+					return false
+				}
+
+				next = record.Offset + 1
+				scanned++
+				return scanned < scanPortion
+			})
+			return cmp.Or(readErr, recordErr)
+		})
 	}
-	return next, err == nil && scanned < scanPortion, err
+	return next, err
 }
 
 // isReadable decodes a record for a scan, and notes the outcome for countBrokenRows.
@@ -200,26 +219,51 @@ func (r *rowRepairer) countBrokenRows(changed []missingrows.Row) error {
 
 func compareRowOffset(row missingrows.Row, offset int64) int { return cmp.Compare(row.Offset, offset) }
 
-// plan makes a tick due if rows have yet to be restored or removed. No tick may be running.
+// plan makes a tick due if rows have yet to be restored, removed or resent. No tick may be running.
 func (r *rowRepairer) plan(state *loopState) {
-	if len(r.found.rows) > 0 && r.d.ticksHaveStopped() { // a bounded run has ended the table, so its rows stay as they are
+	if r.found.hasWork() && r.d.ticksHaveStopped() { // a bounded run has ended the table, so its rows stay as they are
 		r.finish()
 	}
 
-	state.repairsRows = len(r.found.rows) > 0
+	state.repairsRows = r.found.hasWork()
 	state.tickDue = state.tickDue || state.repairsRows
 }
 
-// repairRows is the tick that restores or removes the next rows that findMissingRows has listed. It reads their
-// records from the table's topic again, and commits the effects in one transaction. After the last row, it
-// calls finish.
+// tick repairs the next listed rows, or else lists the next page. After the last row, it calls finish.
+func (r *rowRepairer) tick(ctx context.Context) (err error) {
+	defer r.d.waits.Begin(stall.WaitMissingRows)()
+
+	if len(r.found.rows) > 0 {
+		err = r.repairRows(ctx)
+	} else {
+		err = r.listPage(ctx, maxResendKeys)
+	}
+	if err == nil && !r.found.hasWork() {
+		r.finish()
+	}
+	return err
+}
+
+// listPage lists the next rows to resend. It blocks while it reads the rest of the partition.
+func (r *rowRepairer) listPage(ctx context.Context, maxKeys int) error {
+	page := missingrows.NewPage(maxKeys, r.found.resendEnd)
+	_, err := r.scanRows(ctx, r.found.resendFrom, r.found.resendEnd, func(key string, record *kgo.Record) error {
+		page.Add(key, record.Offset)
+		return nil
+	})
+	if err == nil {
+		r.found.rows = page.Rows()
+		r.found.resendFrom = page.End
+	}
+	return err
+}
+
+// repairRows reads the records of the next listed rows from the table's topic again, and commits their effects in one transaction.
 func (r *rowRepairer) repairRows(ctx context.Context) error {
 	d := r.d
-	defer d.waits.Begin(stall.WaitMissingRows)()
-
 	var records map[int64]*kgo.Record
 	var count int
-	err := d.p.Retry(ctx, "reading rows that could not be decoded", func(ctx context.Context) (err error) {
+	err := d.p.Retry(ctx, "reading rows of the table again", func(ctx context.Context) (err error) {
 		records, count, err = r.readRowsToRepair(ctx)
 		return err
 	})
@@ -239,27 +283,29 @@ func (r *rowRepairer) repairRows(ctx context.Context) error {
 		return fatalErr
 	}
 	if tickErr != nil {
-		return fmt.Errorf("flow: restoring or removing a row of partition %d of %s that could not be decoded: %w; correct the program, "+
-			"or write the row again",
+		return fmt.Errorf("flow: applying a row of partition %d of %s again: %w; correct the program, or write the row again",
 			d.p.ID(), d.p.Topic(), tickErr)
 	}
 
-	r.found.rows = r.found.rows[count:]
-	if len(r.found.rows) == 0 {
-		r.finish()
+	if last := r.found.rows[count-1]; last.IsApplied {
+		progress := d.p.Metadata().Backfill()
+		progress.Keys = last.Offset + 1
+		progress.TotalKeys = r.found.resendEnd
+		d.p.Metadata().SetBackfill(progress)
 	}
+	r.found.rows = r.found.rows[count:]
 	return nil
 }
 
-// repairRow restores a missing row from its record, or removes the row if the record can no longer be decoded
-// (row.IsBroken). A record that the poll will redeliver is left to the fold.
+// repairRow restores a missing row from its record, removes the row if the record can no longer be decoded
+// (row.IsBroken), or resends it (row.IsApplied). A record that the poll will redeliver is left to the fold.
 //
 // record is nil if compaction has removed it. The row then has a newer record, so it only leaves the list of
 // missing rows.
 func (r *rowRepairer) repairRow(t *tickCall, row missingrows.Row, record *kgo.Record) error {
 	d := r.d
 	if record == nil {
-		if !row.IsBroken {
+		if !row.IsBroken && !row.IsApplied {
 			d.env.MissingRows.MarkRestored(row.Key)
 		}
 		return nil
@@ -276,6 +322,15 @@ func (r *rowRepairer) repairRow(t *tickCall, row missingrows.Row, record *kgo.Re
 
 		if row.IsBroken {
 			return usercode.Guard(func() error { return spec.RowReader.Remove(k, record) })
+		}
+		if row.IsApplied {
+			return usercode.Guard(func() error {
+				mayNeedUpgrade, err := spec.RowReader.Resend(k, record)
+				if mayNeedUpgrade {
+					r.found.notResent++
+				}
+				return err
+			})
 		}
 
 		d.env.MissingRows.MarkRestored(row.Key)
@@ -325,6 +380,10 @@ func (r *rowRepairer) finish() {
 		r.d.p.Logger().Warn("rows of a table are missing, because their records cannot be decoded; the dead letters say why; "+
 			"deploy a program that can decode them, or write the rows again", "rows", unreadable)
 	}
+	if notResent := r.found.notResent; notResent > 0 {
+		r.d.p.Logger().Warn("a new Revision has not sent some rows again, because their records name no codec version, and an upgrade would change them; "+
+			"if group, foreignKey or a MapTable has changed, write the table's rows again", "rows", notResent)
+	}
 
 	r.found = rowRepairs{}
 	r.d.env.MissingRows.Publish(false)
@@ -343,4 +402,10 @@ func (r *rowRepairer) handOver(state *loopState) {
 func (r *rowRepairer) rechecksRows() bool {
 	spec := &r.d.f.spec
 	return spec.RowReader != nil && spec.BackfillPlan != nil && spec.BackfillPlan().Recomputed > r.d.p.Metadata().Backfill().Done
+}
+
+// resendsRows reports whether one of those deploys has a new stream.Revision, for which the reader sends its rows again.
+func (r *rowRepairer) resendsRows() bool {
+	spec := &r.d.f.spec
+	return r.rechecksRows() && spec.RowReader.Resend != nil && spec.BackfillPlan().Revised > r.d.p.Metadata().Backfill().Done
 }

@@ -27,7 +27,7 @@ type Backfill struct {
 	Done       int // the deploys up to this one are complete
 
 	// These describe a running backfill.
-	Keys      int64  // the number of keys that it has visited
+	Keys      int64  // the number of keys that it has visited, or the offset up to which it has resent the rows of a topic
 	TotalKeys int64  // an estimate of the number of all keys, at least Keys
 	After     string // it has visited all keys up to this one
 }

@@ -77,8 +77,9 @@ import (
 // omitzero or omitempty to suppress the report.
 //
 // With a deferrable primary key, a new row can take over a key before the key's previous row is deleted. The
-// deletion then removes the new row from the job's table. A member logs a warning if it reads both changes in
-// envelopes, and the deletion includes a column that distinguishes the two rows.
+// deletion would then remove the new row from the job's table. FromTable rejects the first such deletion of a
+// transaction, provided that one member reads both changes in envelopes without a restart between them, and that
+// the deletion includes a column that distinguishes the two rows.
 //
 // # Changing the row type
 //

@@ -40,7 +40,7 @@ var (
 	WaitStoredKey    = &Wait{Reason: Store, For: "the local store to return a key"}
 	WaitStoredTimer  = &Wait{Reason: Store, For: "the local store to return the next timers"}
 	WaitTick         = &Wait{Reason: Handler, For: "a tick to end and commit, because it pauses the workers"}
-	WaitMissingRows  = &Wait{Reason: Handler, For: "rows that could not be decoded to return"}
+	WaitMissingRows  = &Wait{Reason: Handler, For: "rows to be read again from a table's topic"}
 	WaitBackfill     = &Wait{Reason: Handler, For: "a page of a backfill to end and commit"}
 	WaitDueTimers    = &Wait{Reason: Handler, For: "due timers, which fire before later events"}
 )

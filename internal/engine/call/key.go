@@ -381,6 +381,14 @@ func (k *Key) WaitedBeforeTakeover() bool {
 // NotePartition warns if the key of a source's record is in another partition too. Pass a record that no filter has dropped.
 func (k *Key) NotePartition(record *kgo.Record) { k.scope.env.Keys.Changed(record.Key) }
 
+// SplitKey describes the first key that NotePartition has seen in two partitions of the step, or returns "".
+func (k *Key) SplitKey() string {
+	if keys := k.scope.env.Keys; keys != nil {
+		return keys.Splits.Finding()
+	}
+	return ""
+}
+
 // CheckPartition is like NotePartition, but first returns an error if the record would give its key a second state.
 func (k *Key) CheckPartition(ctx context.Context, record *kgo.Record) error {
 	if string(record.Key) == k.scope.key {

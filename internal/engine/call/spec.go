@@ -100,7 +100,7 @@ type Versions struct {
 // Decode is not the record's fault, and is retried.
 type RowReader struct {
 	// KeyOf returns what the records of one row have in common, or "" for a record of no row.
-	KeyOf func(*kgo.Record) (string, error)
+	KeyOf func(context.Context, *kgo.Record) (string, error)
 	// Decode returns why a record cannot be read, or nil. err is a failure that is not the record's fault.
 	// With isStored, the row is not missing, and only its stored copies have to be readable.
 	Decode func(record *kgo.Record, isStored bool) (cause, err error)
@@ -108,6 +108,9 @@ type RowReader struct {
 	Apply func(*Key, *kgo.Record) error
 	// Remove is like Apply for a record that can no longer be read. It makes the row a missing one, and emits its dead letter.
 	Remove func(*Key, *kgo.Record) error
+	// Resend is like Apply for a record that was folded before a new stream.Revision. It skips a deletion and a record that cannot be read.
+	// It also skips and reports a record that may need an upgrade. It is nil if a later step stores the rows, and resends them.
+	Resend func(*Key, *kgo.Record) (mayNeedUpgrade bool, err error)
 }
 
 // FoldPromises let the engine leave out precautions that an arbitrary fold needs.

@@ -66,7 +66,7 @@ func (w wide) row() row {
 // extraOf returns what a row contributes to the added field. It is never zero.
 func extraOf(r row) int64 { return 1 + r.N*r.N }
 
-// group returns a row's group in the table's revision. A FromTable is not read again, so behind one each revision admits the same rows.
+// group returns a row's group in the table's revision. Behind a FromTable, each revision admits the same rows.
 func (t *table) group(key string, r row) (string, bool) {
 	switch {
 	case t.revision == 1 && r.Ref != "":

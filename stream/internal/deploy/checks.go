@@ -166,6 +166,39 @@ func (d *Deployment) checkTableOutputs(ctx context.Context, stored definition.De
 	return nil
 }
 
+// checkKeyCodecs fails if the reader of a table's topic has another KeyCodec, and has passed on a row. The first codec may have failed for
+// every key, and can then be corrected.
+func (d *Deployment) checkKeyCodecs(ctx context.Context, found clusterState) error {
+	for _, change := range found.stored.Description.ChangedKeyCodecs(d.description) {
+		reader := change.Reader
+		commits, err := admin.Commits(ctx, d.client, reader.Group, reader.SourceTopic())
+		if err != nil {
+			return err
+		}
+
+		// An output may have the records of others, so the offsets count too, unless they have expired.
+		mayHaveRead := len(commits) == 0
+		for _, commit := range commits {
+			mayHaveRead = mayHaveRead || commit.At > 0
+		}
+		if !mayHaveRead {
+			continue
+		}
+
+		for _, topic := range slices.Concat(reader.Links, reader.Outputs) {
+			hasRows, err := admin.MayHaveHadEvents(ctx, d.client, topic, found.existing[topic])
+			if err != nil {
+				return err
+			}
+			if hasRows {
+				return admin.Refusef("the KeyCodec of topic %s changed from %s to %s, but its earlier rows would keep their old keys; undo the change, or %s",
+					reader.SourceTopic(), change.From, change.To, d.description.RenameRemedy(change.Step))
+			}
+		}
+	}
+	return nil
+}
+
 // checkSkippedUpgrades fails if a new step would read records from before the upgrades of its table's codec.
 func (d *Deployment) checkSkippedUpgrades(ctx context.Context, stored definition.Description) error {
 	for _, s := range d.description.Steps {

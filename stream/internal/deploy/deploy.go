@@ -296,6 +296,9 @@ func (d *Deployment) nextDefinition(ctx context.Context, found clusterState) (de
 	if err := d.checkTableOutputs(ctx, found.stored.Description); err != nil {
 		return next, err
 	}
+	if err := d.checkKeyCodecs(ctx, found); err != nil {
+		return next, err
+	}
 	if err := d.checkSkippedUpgrades(ctx, found.stored.Description); err != nil {
 		return next, err
 	}
@@ -316,7 +319,7 @@ func (d *Deployment) nextDefinition(ctx context.Context, found clusterState) (de
 // would take their rows for outdated, and the partitions would take later backfills for done.
 func (d *Deployment) restoreBackfills(ctx context.Context, found clusterState, next *definition.Definition) error {
 	for _, s := range d.description.Steps {
-		if !definition.IsTableKind(s.Kind) {
+		if !definition.IsTableKind(s.Kind) && !s.ReadsOnlyRows() { // the reader of a table's topic has backfills too
 			continue
 		}
 
@@ -464,12 +467,6 @@ func (d *Deployment) reportInputs(stored definition.Description) {
 
 // warnOfStaleRows logs the changes that are allowed, but can leave wrong rows in a table.
 func (d *Deployment) warnOfStaleRows(stored definition.Definition) {
-	for _, change := range stored.Description.ChangedKeyCodecs(d.description) {
-		d.log.Warn("a table's KeyCodec has changed, but the rows that were read before stay under their old keys; "+
-			"follow the remedy unless the earlier codec gave the same keys, or refused the records",
-			"step", change.Step, "topic", change.Topic, "from", change.From, "to", change.To, "remedy", d.description.RenameRemedy(change.Step))
-	}
-
 	for _, notice := range stored.Notices(d.description) {
 		log := d.log.With("step", notice.Step)
 		if notice.Field != "" {

@@ -184,10 +184,13 @@ func (d *Deployment) growStep(ctx context.Context, s definition.Step, used, exis
 		from = fmt.Sprint(" --from ", used)
 	}
 
+	// The reader for Table.To and Table.Rows has no later step that would notice a moved key.
+	hidesMovedKeys := s.PartOf == "" && d.description.NeedsFixedKeys(s)
+
 	switch {
 	case d.job.Description.Bounded:
 		return admin.Refusef("partitions were added to topic %s after the bounded run began; %s", s.SourceTopic(), d.description.NewJobRemedy())
-	case s.Kind == definition.KindTableRows:
+	case s.Kind == definition.KindTableRows || hidesMovedKeys:
 		return admin.Refusef("topic %s now has %d partitions, but each key of a table must stay in one partition; %s", s.SourceTopic(), count, rows.SplitKeyRemedy)
 	case s.Kind != definition.KindSource:
 		return admin.Refusef("%w: topic %s now has %d partitions, and the step reads it through ByRecordKey, "+

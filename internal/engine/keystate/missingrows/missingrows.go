@@ -5,7 +5,7 @@
 // The entries commit with the records' effects, so they are exact. The ranges are a summary, but a stored partition may have only those.
 //
 // A new owner reads the topic from the first offset: a [Scan] finds the records that are still their keys' last, and which of them
-// its program can read.
+// its program can read. To send all rows again, the owner finds the keys' last records one [Page] at a time.
 package missingrows
 
 import (

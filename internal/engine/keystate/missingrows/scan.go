@@ -81,12 +81,15 @@ func (s *Scan) MayBeMissing(offset int64) bool {
 	return isListed
 }
 
-// Row is a missing row, and the offset of its record.
+// Row is a row of the table, and the offset of its record. It is a missing row unless a flag is set.
 type Row struct {
-	Key      string
-	Offset   int64
-	IsBroken bool // the row has yet to be removed; see Scan.Recheck
+	Key       string
+	Offset    int64
+	IsBroken  bool // the row has yet to be removed; see Scan.Recheck
+	IsApplied bool // the row is from a Page, and is to be sent again
 }
+
+func compareOffsets(a, b Row) int { return cmp.Compare(a.Offset, b.Offset) }
 
 // Result returns the offsets of all missing rows, and the rows that return or are broken, in their order.
 func (s *Scan) Result() (offsets map[string]int64, changed []Row) {
@@ -96,7 +99,7 @@ func (s *Scan) Result() (offsets map[string]int64, changed []Row) {
 	for key, offset := range s.broken {
 		changed = append(changed, Row{Key: key, Offset: offset, IsBroken: true})
 	}
-	slices.SortFunc(changed, func(a, b Row) int { return cmp.Compare(a.Offset, b.Offset) })
+	slices.SortFunc(changed, compareOffsets)
 	return s.offsets, changed
 }
 

@@ -59,6 +59,25 @@ func Bounds(ctx context.Context, cl *kgo.Client, topic string, partition int32) 
 	return log, nil
 }
 
+// MayHaveHadEvents reports false if a topic is known to have had no committed record, apart from the announcements of a link.
+func MayHaveHadEvents(ctx context.Context, cl *kgo.Client, topic string, partitions int32) (found bool, _ error) {
+	for p := range partitions {
+		log, err := Bounds(ctx, cl, topic, p)
+		if err != nil || log.Start > 0 || log.Stable < log.End { // records were deleted, or an open transaction hides them
+			return true, err
+		}
+
+		err = ReadBack(ctx, cl, topic, p, func(r *kgo.Record) bool {
+			found = !format.IsWatermarkRecord(r)
+			return !found
+		})
+		if err != nil || found {
+			return found, err
+		}
+	}
+	return false, nil
+}
+
 // Producers returns the partition of each producer ID that a service's own transactional IDs have now. It leaves out those that have
 // expired, and all if the brokers are older than Kafka 3.0.
 func Producers(ctx context.Context, cl *kgo.Client, prefix string, partitions int32) (map[int64]int32, error) {

@@ -52,6 +52,19 @@ func Configure(spec *call.Spec, client func() *kgo.Client) {
 		}
 		return fold(ctx, k, record)
 	})
+
+	// A copy that the table has skipped must not count as the last record of its key.
+	if reader := spec.RowReader; reader != nil {
+		spec.RowReader = new(*reader)
+		spec.RowReader.KeyOf = func(ctx context.Context, record *kgo.Record) (string, error) {
+			if isRedriven(record) {
+				if isRow, err := IsRow(ownerctx.With(ctx, sources), record); !isRow {
+					return "", err
+				}
+			}
+			return reader.KeyOf(ctx, record)
+		}
+	}
 }
 
 func isRedriven(r *kgo.Record) bool { return format.LastHeader(r.Headers, format.StreamRedrive) != nil }

@@ -81,19 +81,22 @@ func (r *RowCodec) HasNewestVersion(encoded string) bool {
 	return version == uint64(r.link.codec.Newest)
 }
 
-// MayUpgrade reports whether the stored copy of a topic's value may be readable through the codec's upgrades. The copy has the version
-// under which the job read the value. The topic does not show that version, so every earlier version is tried.
-func (r *RowCodec) MayUpgrade(value []byte) bool {
+// MayUpgrade reports whether the stored copy of a topic's value may give another row through the codec's upgrades than direct, the row
+// without upgrades. direct is nil if the value cannot be read that way. The copy has the version under which the job read the value.
+// The topic does not show that version, so every earlier version is tried.
+func (r *RowCodec) MayUpgrade(value []byte, direct any) bool {
 	for version := 1; version < r.link.codec.Newest; version++ {
+		var isSame bool
 		err := usercode.Guard(func() error {
 			stored, _, err := r.Codec.unframe(value, version)
 			if err != nil || stored == nil { // an earlier type has converted the value, so the copy is unknown
 				return nil
 			}
-			_, err = r.link.codec.Decode(stored, version)
+			upgraded, err := r.link.codec.Decode(stored, version)
+			isSame = direct != nil && reflect.DeepEqual(upgraded, direct)
 			return err
 		})
-		if err == nil {
+		if err == nil && !isSame {
 			return true
 		}
 	}

@@ -44,8 +44,7 @@ func (t *Table) Read(record *kgo.Record) (untyped.Row, error) {
 	codec := t.Values.Codec
 	version := codec.Newest
 
-	// Table.To and a flow's snapshots can name the codec's version in a header.
-	if tag := codecs.TagIn(record.Headers); tag != "" && strings.HasPrefix(tag, codec.ID()+"/") {
+	if tag := t.VersionTag(record); tag != "" {
 		codec = codec.Unframed() // a framed record has no tag, so a flow has stored this one
 		if version, err = codecs.VersionOf(codec.Info, tag); err != nil {
 			return r, fmt.Errorf("stream: %w; add that version to TableTopic.Codec", err)
@@ -78,6 +77,14 @@ func (t *Table) Read(record *kgo.Record) (untyped.Row, error) {
 	}
 	r.Kind = rows.Present
 	return r, nil
+}
+
+// VersionTag returns the header in which Table.To and a flow's snapshots can name the version of the table's codec, or "".
+func (t *Table) VersionTag(record *kgo.Record) string {
+	if tag := codecs.TagIn(record.Headers); tag != "" && strings.HasPrefix(tag, t.Values.Codec.ID()+"/") {
+		return tag
+	}
+	return ""
 }
 
 // ReadKey decodes only the key of a record. It returns a deletion of that key, to which Read adds the value.

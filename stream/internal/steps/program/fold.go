@@ -38,7 +38,7 @@ func engineFold(s *graph.Step, fold RecordFold) func(context.Context, *call.Key,
 	}
 	fold = watchSplitKeys(s, fold)
 	if readsTableTopic {
-		fold = watchDebeziumKeys(s, fold)
+		fold = watchInfiniteKeys(s, fold)
 	}
 	if s.EmitsRows && s.HasRowsStream() {
 		fold = emitEachUpdate(fold)

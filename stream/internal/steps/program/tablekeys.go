@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/engine/call"
+	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/state/ownerctx"
 	"github.com/kafkafence/persistence/internal/values/cdc"
 	"github.com/kafkafence/persistence/stream/internal/graph"
@@ -25,10 +26,14 @@ func watchSplitKeys(s *graph.Step, fold RecordFold) RecordFold {
 	readsTableTopic := s.Source != nil && s.ReadsOnlyRows()
 	switch {
 	case readsTableTopic && len(s.NewestWinsInputs) == 0:
-		// A sample is only evidence, so it is logged.
+		// The reader of an operation only logs its finding, because the step that stores the row then fails, and does so again after a restart.
+		isOnlyCheck := s.PartOf == ""
 		return func(ctx context.Context, k *call.Key, record *kgo.Record, a eventtime.Arrival) error {
 			if record.Key != nil {
 				k.NotePartition(record)
+			}
+			if split := k.SplitKey(); isOnlyCheck && split != "" {
+				return failure.Fatal(fmt.Errorf("stream: %s; a restart can hide this error, and keep an outdated row", split))
 			}
 			return fold(ctx, k, record, a)
 		}
@@ -73,46 +78,34 @@ func ignoreSourcePartitions(link string, fold RecordFold) RecordFold {
 	}
 }
 
-// reuseWatcher is a codec whose deletions can name their rows.
-type reuseWatcher interface {
-	// WatchReusedKeys returns a function that reports whether a record deletes another row than its key has, or nil.
-	WatchReusedKeys() func(key, value []byte) bool
+// WatchReusedKeys returns a function that reports whether a record deletes another row than its key has, or nil unless the step's table is
+// from Debezium. The function needs all records of the step's topic.
+func WatchReusedKeys(s *graph.Step) func(key, value []byte) bool {
+	type watcher interface {
+		WatchReusedKeys() func(key, value []byte) bool
+	}
+	if codec, canWatch := s.Source.Codec.Info.(watcher); canWatch {
+		return codec.WatchReusedKeys()
+	}
+	return nil
 }
-
-const reusedKeyWarning = "a deletion has removed another row than it names, so the job lacks rows that the database has; " +
-	"a transaction has moved a row to a key that was still in use, as a deferrable primary key allows; " +
-	"have the table's rows sent again, with an incremental snapshot or by updating them, and in future move rows only to unused keys"
 
 const infiniteKeyWarning = "a key seems to have an infinite date from Debezium's snapshot; Debezium encodes the date as a different number in later changes of the row, " +
 	"so the job would keep the old row; use a finite date such as 9999-12-31 in primary keys, and start over with new topics"
 
-// watchDebeziumKeys warns of keys that do not identify one row of a database. It is for a step that reads a
-// table's topic. The evidence of a reused key is in memory, so a failure would not outlast a restart.
-func watchDebeziumKeys(s *graph.Step, fold RecordFold) RecordFold {
-	watcher, canWatch := s.Source.Codec.Info.(reuseWatcher)
-	if !canWatch {
-		return fold
-	}
-
-	deletesOtherRow := watcher.WatchReusedKeys()
-	if deletesOtherRow == nil {
+// watchInfiniteKeys is for a step that reads a table's topic. It only warns, because an ordinary integer can have the same value.
+func watchInfiniteKeys(s *graph.Step, fold RecordFold) RecordFold {
+	if isDebezium := WatchReusedKeys(s) != nil; !isDebezium {
 		return fold
 	}
 
 	var hasSeenInfinity atomic.Bool
 	return func(ctx context.Context, k *call.Key, record *kgo.Record, a eventtime.Arrival) error {
-		if deletesOtherRow(record.Key, record.Value) {
-			warnOfKey(ctx, reusedKeyWarning, record)
-		}
 		if cdc.HasSnapshotInfinity(record.Key) && !hasSeenInfinity.Swap(true) {
-			warnOfKey(ctx, infiniteKeyWarning, record)
+			if p := ownerctx.Handle[persistence.Partition](ctx); p != nil { // a test driver has none
+				p.Logger().Warn(infiniteKeyWarning, "key", fmt.Sprintf("%.100s", cdc.WithoutSchema(record.Key)), "offset", record.Offset)
+			}
 		}
 		return fold(ctx, k, record, a)
-	}
-}
-
-func warnOfKey(ctx context.Context, warning string, record *kgo.Record) {
-	if p := ownerctx.Handle[persistence.Partition](ctx); p != nil { // a test driver has none
-		p.Logger().Warn(warning, "key", fmt.Sprintf("%.100s", cdc.WithoutSchema(record.Key)), "offset", record.Offset)
 	}
 }

@@ -1,6 +1,7 @@
 package tableops
 
 import (
+	"context"
 	"fmt"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -8,18 +9,20 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/stream/internal/graph"
+	"github.com/kafkafence/persistence/stream/internal/records/rows"
 	"github.com/kafkafence/persistence/stream/internal/records/untyped"
 	"github.com/kafkafence/persistence/stream/internal/records/usertopic"
 	"github.com/kafkafence/persistence/stream/internal/steps/program"
 	"github.com/kafkafence/persistence/stream/internal/steps/publish"
 )
 
-// This file lets the engine count the rows of a table's topic that could not be decoded, and bring them back.
+// This file lets the engine count the rows of a table's topic that could not be decoded, and bring them back. It also lets
+// the engine send the rows again.
 
 // rowReader returns call.Spec.RowReader for a step that reads the topic. apply passes a change on.
 func (t *tableTopic) rowReader(s *graph.Step, apply func(*call.Key, untyped.Row) error) *call.RowReader {
-	return &call.RowReader{
-		KeyOf: t.RowKeyOf,
+	reader := &call.RowReader{
+		KeyOf: func(_ context.Context, record *kgo.Record) (string, error) { return t.RowKeyOf(record) },
 		Decode: func(record *kgo.Record, isStored bool) (cause, err error) {
 			deletion, err := t.Read(record)
 			if usertopic.IsNotRecordsFault(err) {
@@ -30,7 +33,7 @@ func (t *tableTopic) rowReader(s *graph.Step, apply func(*call.Key, untyped.Row)
 			}
 
 			// A deletion without a key would remove nothing; see usertopic.Table.Read.
-			if deletion.Key == nil || t.Values.MayUpgrade(record.Value) {
+			if deletion.Key == nil || t.Values.MayUpgrade(record.Value, nil) {
 				return nil, nil
 			}
 			return err, nil
@@ -44,6 +47,31 @@ func (t *tableTopic) rowReader(s *graph.Step, apply func(*call.Key, untyped.Row)
 		},
 		Remove: func(k *call.Key, record *kgo.Record) error { return t.remove(s, k, record, apply) },
 	}
+
+	if !t.NewestWins {
+		reader.Resend = func(k *call.Key, record *kgo.Record) (bool, error) { return t.resend(k, record, apply) }
+	}
+	return reader
+}
+
+// resend is call.RowReader.Resend. A record without a version is read as the newest version, so an older record could replace a right
+// row with a wrong one. For example, an upgrade renames a field, and the record still has the old name.
+func (t *tableTopic) resend(k *call.Key, record *kgo.Record, apply func(*call.Key, untyped.Row) error) (mayNeedUpgrade bool, _ error) {
+	r, err := t.Read(record)
+	switch {
+	case usertopic.IsNotRecordsFault(err):
+		return false, err
+	case err != nil:
+		mayNeedUpgrade = r.Key != nil && t.Values.MayUpgrade(record.Value, nil)
+	case r.Kind == rows.Present:
+		mayNeedUpgrade = t.VersionTag(record) == "" && t.Values.MayUpgrade(record.Value, r.Value)
+		if !mayNeedUpgrade {
+			return false, apply(k, r)
+		}
+	}
+
+	k.Skip()
+	return mayNeedUpgrade, nil
 }
 
 // remove deletes the row of a record that can no longer be decoded, and writes the record as a dead letter.

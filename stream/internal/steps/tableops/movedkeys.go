@@ -41,9 +41,17 @@ func (t *tableTopic) addNewestWinsSteps(j *graph.Job, name, operation string) *g
 	link := Table{Keys: t.Keys, values: t.Values}.link(reader, newest, "in", false)
 	delete(newest.RowSources, link) // the operation gets its table from the next link
 
+	emit := func(k *call.Key) error { return t.emitNewest(newest, k) }
+	emitIfPending := recomputeIfPending(emit)
 	p := program.Program{
-		Codec:     rowState,
-		Recompute: recomputeIfPending(func(k *call.Key) error { return t.emitNewest(newest, k) }),
+		Codec: rowState,
+		Recompute: func(k *call.Key) error {
+			// The operation's new functions may select or map each row differently.
+			if k.Backfill().IsRevision && k.State.(*rows.Stored).Kind == rows.Present {
+				return emit(k)
+			}
+			return emitIfPending(k)
+		},
 	}
 	setRowFold(newest, p, func(k *call.Key, record *kgo.Record) error { return t.foldNewest(newest, k, record) })
 	return newest

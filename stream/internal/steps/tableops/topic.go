@@ -28,13 +28,15 @@ import (
 type tableTopic struct {
 	usertopic.Table
 	sharedReader *graph.Step // for To and Rows; nil until one is called
+
+	deletesOtherRow map[*graph.Step]func(key, value []byte) bool // by reader; see program.WatchReusedKeys
 }
 
 // newTableTopic registers a topic that a table is read from or written to. keyCodec may be nil.
 func newTableTopic(j *graph.Job, operation, name string, keys *untyped.KeyType, keyCodec, codec *coding.Codec) *tableTopic {
 	j.CheckTopic(operation, name)
 	codec = j.BindCodec(codec, name, false)
-	t := new(tableTopic)
+	t := &tableTopic{deletesOtherRow: make(map[*graph.Step]func(key, value []byte) bool)}
 	t.Table = usertopic.Table{Name: name, Keys: keys, KeyCodec: j.BindCodec(keyCodec, name, true), Values: coding.NewTopicRowCodec(codec)}
 	if keyCodec == nil || keyCodec.IsDefaultKeyCodec { // a table can also inherit the default, from ByDecodedKey
 		t.KeyCodec = j.DefaultKeyCodec(keys.GoType, operation+" "+name, "set TableTopic.KeyCodec")
@@ -104,11 +106,18 @@ func (t *tableTopic) connectAsInput(s *graph.Step) {
 	}
 	in.SetRereadRemedy(rereadRemedy(t.Values.Codec))
 	s.ReadTable(&usertopic.Source{Topic: t.Name, Codec: t.Values.Codec, KeyCodecs: []*coding.Codec{t.KeyCodec}}, in)
+	t.deletesOtherRow[s] = program.WatchReusedKeys(s)
 
 	if t.NewestWins {
 		s.NewestWinsInputs = []string{t.Name}
 	}
 }
+
+// errReusedKey is for a deletion of Debezium. The job cannot ignore the deletion instead, because a tombstone follows it.
+var errReusedKey = errors.New("stream: the deletion names another row than its key has, so the job would lose a row that the database keeps; " +
+	"a transaction has moved a row to a key that was still in use, as a deferrable primary key allows; " +
+	"have all rows of the table sent again, with an incremental snapshot or by updating them, even if a restart hides this error, " +
+	"and in future move rows only to unused keys")
 
 // readOrDeadLetter returns the change in a record for the step s. With dead letters, a record that cannot be decoded
 // becomes a dead letter, and the result is the deletion from usertopic.Table.Read without an error.
@@ -116,6 +125,9 @@ func (t *tableTopic) readOrDeadLetter(s *graph.Step, k *call.Key, record *kgo.Re
 	r, err := t.Read(record)
 	if usertopic.IsNotRecordsFault(err) {
 		return r, err
+	}
+	if watch := t.deletesOtherRow[s]; watch != nil && watch(record.Key, record.Value) {
+		err = cmp.Or(err, errReusedKey)
 	}
 	if err != nil && !s.Job.Config.DeadLetters {
 		effect := "delete its row"

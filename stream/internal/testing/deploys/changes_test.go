@@ -105,9 +105,6 @@ func TestRemovingAnOutputAndAStepAndRestoringTheOutput(t *testing.T) {
 	}}.run)
 }
 
-// fromStoredRows is the notice of a changed step directly behind a FromTable.
-const fromStoredRows = "the results are computed again from the rows that the step has stored"
-
 func TestARevisionComputesTheResultsAgain(t *testing.T) {
 	tier.Long(t)
 	addSquare := func(sum int, word string, sign int) int { return sum + sign*len(word)*len(word) }
@@ -143,14 +140,12 @@ func TestARevisionComputesTheResultsAgain(t *testing.T) {
 			build: func(d draft) {
 				stream.Regroup("sum", d.visits(), streamtest.ByInitial, addSquare, revised).ToTopic(d.topic("out"))
 			},
-			notice: fromStoredRows,
 		}}},
 		"join, with a later step": {first: writeJoinedLengths, deploys: []deploy{{
 			build: func(d draft) {
 				join := func(left string, _ *string) (string, bool) { return left + left, left != "c" }
 				d.lengths(stream.JoinTables("join", d.visits(), d.clicks(), streamtest.ByInitial, join, revised)).ToTopic(d.topic("out"))
 			},
-			notice: fromStoredRows,
 		}}},
 		"group and a MapTable of a computed table": {
 			first: func(d draft) { d.lengths(stream.MapTable(d.newest(), onlyLong)).ToTopic(d.topic("out")) },
@@ -208,18 +203,15 @@ func TestABackfillFillsInANewField(t *testing.T) {
 	change := func(plain, taxed func(draft)) jobChange {
 		return jobChange{first: plain, deploys: []deploy{{build: taxed}}}
 	}
-	behindTopic := func(plain, taxed func(draft)) jobChange {
-		return jobChange{first: plain, deploys: []deploy{{build: taxed, notice: fromStoredRows}}}
-	}
 
 	testJobChanges(t, map[string]jobChange{
-		"Regroup":         behindTopic(writeSummedPrices[streamtest.PlainAmount], writeSummedPrices[streamtest.TaxedAmount]),
-		"JoinTables":      behindTopic(writeJoinedPrices[streamtest.PlainAmount], writeJoinedPrices[streamtest.TaxedAmount]),
+		"Regroup":         change(writeSummedPrices[streamtest.PlainAmount], writeSummedPrices[streamtest.TaxedAmount]),
+		"JoinTables":      change(writeJoinedPrices[streamtest.PlainAmount], writeJoinedPrices[streamtest.TaxedAmount]),
 		"Top":             change(writeTopAmounts[streamtest.PlainAmount], writeTopAmounts[streamtest.TaxedAmount]),
 		"OuterJoinTables": change(writeAmountPairs[streamtest.PlainAmount], writeAmountPairs[streamtest.TaxedAmount]),
 		"MapTable":        change(writeMappedPrices[streamtest.PlainAmount], writeMappedPrices[streamtest.TaxedAmount]),
 
-		"a new consumer that divides by the field": behindTopic(writeSummedPrices[streamtest.PlainAmount], func(d draft) {
+		"a new consumer that divides by the field": change(writeSummedPrices[streamtest.PlainAmount], func(d draft) {
 			sums := sumPrices[streamtest.TaxedAmount](d, priceOf)
 			sums.ToTopic(d.topic("out"))
 			stream.MapTable(sums, func(_ string, sum streamtest.TaxedAmount) (int, bool) { return 1000 * sum.N / sum.Tax, true }).ToTopic(d.topic("ratios"))

@@ -86,9 +86,9 @@ func TestANewFieldOfASumInTwoDeploysIsBackfilledInTheSecond(t *testing.T) {
 
 	streamtest.Run(t, 1, jobChange{first: writeSummedPrices[streamtest.PlainAmount], deploys: []deploy{
 		{build: taxed(flow.WriteOlder(zeroTax(), nil)), isRolling: true},
-		{build: taxed(zeroTax()), notice: fromStoredRows},
-		{build: taxed(flow.WriteOlder(zeroTax(), nil)), notice: fromStoredRows},
-		{build: taxed(zeroTax()), notice: fromStoredRows},
+		{build: taxed(zeroTax())},
+		{build: taxed(flow.WriteOlder(zeroTax(), nil))},
+		{build: taxed(zeroTax())},
 	}}.run)
 }
 
@@ -148,35 +148,36 @@ func TestRemediesForAFieldThatTheStoredRowsLack(t *testing.T) {
 	)
 	revised := stream.Revision(1)
 	plain := grossOfMappedVisits[streamtest.PlainAmount](priceOf, nil)
-	replaced := deploy{renamed: []string{"gross"}, newTopics: []string{"out"}}
+	otherSums := stream.StateCodec(flow.JSON[int](2, unchanged)) // changes the results without a Revision
+	remapped := deploy{build: grossOfMappedVisits[streamtest.TaxedAmount](priceOf, nil, revised)}
 	taxedSchema := withSchema[streamtest.TaxedAmount]("taxed")
 
 	testJobChanges(t, map[string]jobChange{
-		"new names after a notice": {first: plain, deploys: []deploy{
-			{build: grossOfMappedVisits[streamtest.TaxedAmount](priceOf, nil), isRolling: true, notice: lacking},
-			replaced,
+		"a revision after a notice": {first: plain, deploys: []deploy{
+			{build: grossOfMappedVisits[streamtest.TaxedAmount](priceOf, nil), isRolling: true, notice: lacking + ", raise its stream.Revision"},
+			remapped,
 		}},
-		"new names after a refusal": {first: plain, deploys: []deploy{
-			{build: grossOfMappedVisits[streamtest.TaxedAmount](priceOf, nil, revised), refusal: lost},
-			replaced,
+		"a revision after a refusal": {first: plain, deploys: []deploy{
+			{build: grossOfMappedVisits[streamtest.TaxedAmount](priceOf, nil, otherSums), refusal: "otherwise raise its stream.Revision"},
+			remapped,
 		}},
 		"zero is right": {first: plain, deploys: []deploy{
-			{build: grossOfMappedVisits[streamtest.TaxedAmount](laterPriceOf, nil, revised), refusal: "give Table.WithCodec a higher version"},
-			{build: grossOfMappedVisits(laterPriceOf, zeroTax(), revised), notice: "get the field only from the codec's upgrade"},
+			{build: grossOfMappedVisits[streamtest.TaxedAmount](laterPriceOf, nil, otherSums), refusal: "give Table.WithCodec a higher version"},
+			{build: grossOfMappedVisits(laterPriceOf, zeroTax(), otherSums), notice: "get the field only from the codec's upgrade"},
 		}},
 		"zero is right, and a later deploy uses the field": {first: plain, deploys: []deploy{
 			{build: grossOfMappedVisits[streamtest.TaxedAmount](laterPriceOf, nil), isRolling: true, notice: lacking},
-			{build: grossOfMappedVisits[streamtest.TaxedAmount](laterPriceOf, nil, revised), refusal: lost},
-			{build: grossOfMappedVisits(laterPriceOf, zeroTax(), revised), notice: fromStoredRows},
+			{build: grossOfMappedVisits[streamtest.TaxedAmount](laterPriceOf, nil, otherSums), refusal: lost},
+			{build: grossOfMappedVisits(laterPriceOf, zeroTax(), otherSums)},
 		}},
 		"behind updating windows": {first: grossOfMappedDays[streamtest.PlainAmount], deploys: []deploy{
 			{build: grossOfMappedDays[streamtest.TaxedAmount], isRolling: true, notice: lacking},
 			asNewJob("out"),
 		}},
 		"the schema has a default": {first: grossOfMappedVisits(laterPriceOf, withSchema[streamtest.PlainAmount]("plain")), deploys: []deploy{
-			{build: grossOfMappedVisits(laterPriceOf, taxedSchema, revised), refusal: "deploy that field first, and then the change of the results"},
+			{build: grossOfMappedVisits(laterPriceOf, taxedSchema, otherSums), refusal: "deploy that field first, and then the change of the results"},
 			{build: grossOfMappedVisits(laterPriceOf, taxedSchema), isRolling: true, notice: "get the field's default"},
-			{build: grossOfMappedVisits(laterPriceOf, taxedSchema, revised), notice: fromStoredRows},
+			{build: grossOfMappedVisits(laterPriceOf, taxedSchema, otherSums)},
 		}},
 	})
 }
@@ -189,12 +190,11 @@ func TestRemediesInTheNoticesOfADeploy(t *testing.T) {
 			deploys: []deploy{{
 				build:     func(d draft) { sumGross(d, amountsOf[streamtest.TaxedAmount](d)).ToTopic(d.topic("out")) },
 				isRolling: true,
-				notice:    "if its functions now use the field, raise its stream.Revision, which does not help if " + admitsRow,
+				notice:    "if its functions now use the field, raise its stream.Revision",
 			}, {
 				build: func(d draft) {
 					sumGross(d, amountsOf[streamtest.TaxedAmount](d), stream.Revision(1)).ToTopic(d.topic("out"))
 				},
-				notice: "computed again from the rows that the step has stored",
 			}},
 		},
 		"a new Total": {first: writeNewest, deploys: []deploy{{

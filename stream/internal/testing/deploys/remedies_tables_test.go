@@ -160,7 +160,7 @@ func TestTheRowTypeOfDebeziumChangesWithAnUpgrade(t *testing.T) {
 }
 
 // TestRemediesForAReusedTableTopic follows the other remedies of the refusal.
-func TestAChangedKeyCodecIsReportedAndAReusedTableTopicIsRefused(t *testing.T) {
+func TestAChangedKeyCodecAndAReusedTableTopicAreRefused(t *testing.T) {
 	job := func(step, output string, keys flow.Codec[string], removed ...string) *stream.Job {
 		j := stream.NewJob("j", stream.Config{Removed: removed})
 		in := stream.FromTable(j, "visits", stream.TableTopic[string, string]{KeyCodec: keys})
@@ -174,11 +174,58 @@ func TestAChangedKeyCodecIsReportedAndAReusedTableTopicIsRefused(t *testing.T) {
 		require.NotContains(s, s.Logged(), "KeyCodec")
 
 		quoted := flow.JSON[string](1)
-		s.StartJob(job("first", "old", quoted)).AwaitReady().Stop()
-		require.Regexp(s, `KeyCodec has changed.*Config.Removed: \[\\"first\\"\], with new topics instead of \[\\"old\\"\]`, s.Logged())
+		const refusal = `the KeyCodec of topic visits changed from the default to json, but its earlier rows would keep their old keys; undo the change, ` +
+			`or give this step and all later ones new names and list the old names in Config.Removed: ["first"], with new topics instead of ["old"]`
+		s.RequireRefusal(job("first", "old", quoted), refusal)
+		s.ExpireOffsets("j.first-table")
+		s.RequireRefusal(job("first", "old", quoted), refusal)
 
 		s.RequireRefusal(job("second", "old", quoted, "first"), `step "second" would begin to write its table to topic old`)
 		s.RunUntilRows(job("second", "out", quoted, "first"), map[string]string{"k": "3"})
+	})
+}
+
+func keyedSum(config stream.Config, topic stream.TableTopic[string, string]) *stream.Job {
+	j := stream.NewJob("j", config)
+	stream.Regroup("sum", stream.FromTable(j, "visits", topic), streamtest.ByInitial, streamtest.AddLength).ToTopic("out")
+	return j
+}
+
+func TestNewestWinsDoesNotHideAChangedKeyCodec(t *testing.T) {
+	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+		putRows(s, `"k"="abc"`)
+		caughtUp(s.StartJob(keyedSum(stream.Config{}, stream.TableTopic[string, string]{}))).Stop()
+
+		changed := stream.TableTopic[string, string]{KeyCodec: flow.JSON[string](1), NewestWins: true}
+		s.RequireRefusal(keyedSum(stream.Config{}, changed), "the KeyCodec of topic visits changed")
+	})
+}
+
+func TestAKeyCodecThatHasReadNoRowCanBeCorrected(t *testing.T) {
+	wrong := stream.TableTopic[string, string]{KeyCodec: flow.JSON[string](1)}
+	for _, config := range []stream.Config{{}, {DeadLetters: true}} {
+		streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+			s.ChangeTable(0, "k=abc")
+			m := s.StartJob(keyedSum(config, wrong))
+			if config.DeadLetters {
+				caughtUp(m).Stop()
+			} else {
+				require.ErrorContains(s, m.Wait(), "set TableTopic.KeyCodec")
+			}
+
+			s.RunUntilRows(keyedSum(config, stream.TableTopic[string, string]{}), map[string]string{"a": "3"})
+		})
+	}
+}
+
+func TestAChangedKeyCodecWaitsForTheOldMembers(t *testing.T) {
+	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+		s.StartJob(keyedSum(stream.Config{}, stream.TableTopic[string, string]{})).AwaitReady()
+		m := s.StartJob(keyedSum(stream.Config{}, stream.TableTopic[string, string]{KeyCodec: flow.JSON[string](1)}))
+		s.Await("the wait for the old member", func() bool { return strings.Contains(m.Health().Starting, "still has members") })
+
+		putRows(s, `"k"="abc"`)
+		require.ErrorContains(s, m.Wait(), "the KeyCodec of topic visits changed")
 	})
 }
 

@@ -5,6 +5,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -96,9 +97,7 @@ func TestAJobGoesOnAfterPartitionsWereAddedToItsTable(t *testing.T) {
 
 				s.GrowTo("visits", 2)
 				s.ChangeTable(1, "k=b333 m")
-				s.Await("the remedy", func() bool { return strings.Contains(s.Logged(), "set TableTopic.NewestWins") })
-				m.Cancel()
-				_ = m.Wait() // most uses have stopped the job
+				require.ErrorContains(s, m.Wait(), "set TableTopic.NewestWins")
 
 				after := use.job(stream.Config{}, streamtest.NewestWins)
 				m = s.StartJob(after)
@@ -111,6 +110,35 @@ func TestAJobGoesOnAfterPartitionsWereAddedToItsTable(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestACopyStopsBeforeItWritesAMovedKey(t *testing.T) {
+	streamtest.Run(t, 2, func(s *streamtest.Cluster) {
+		copying := tableUses["copy"]
+		s.ChangeTable(0, "k=new")
+		m := s.StartJob(copying.job(stream.Config{DeadLetters: true}, stream.TableTopic[string, string]{}))
+		s.ExpectRows(map[string]string{"k": "new"})
+
+		s.ProduceAll(&kgo.Record{Topic: "visits", Partition: 1, Key: []byte("k"), Value: []byte(`"old"`), Timestamp: s.Epoch.Add(-time.Hour)})
+		s.Await("the stop", func() bool { return m.Health().Err != nil })
+		require.Regexp(s, `key "k", partitions \[0 1\]: .* set TableTopic.NewestWins`, m.Wait())
+		s.ExpectRows(map[string]string{"k": "new"})
+	})
+}
+
+func TestACopyRefusesAddedPartitionsWithoutNewestWins(t *testing.T) {
+	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+		copying := tableUses["copy"]
+		before := copying.job(stream.Config{}, stream.TableTopic[string, string]{})
+		s.ChangeTable(0, "k=a")
+		s.RunUntilRows(before, map[string]string{"k": "a"})
+
+		s.ChangeTable(0, "k=b")
+		s.GrowTo("visits", 2)
+		s.ChangeTable(1, "k=c")
+		s.RequireRefusal(before, "topic visits now has 2 partitions, but each key of a table must stay in one partition")
+		s.RunUntilRows(copying.job(stream.Config{}, streamtest.NewestWins), map[string]string{"k": "c"})
+	})
 }
 
 func TestALookupGoesOnAfterAKeyHasMoved(t *testing.T) {

@@ -13,7 +13,7 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/testing/streamtest"
 )
 
-const reusedKeyWarning = "a deletion has removed another row than it names"
+const reusedKeyError = "the deletion names another row than its key has"
 
 // sendKeyChanges writes Debezium's records for five rows, and for one transaction that changes their keys. Each move has the old
 // key, the new key and the number in the row's name.
@@ -36,7 +36,7 @@ func sendKeyChanges(s *streamtest.Cluster, moves [][3]int) {
 	s.ProduceAll(records...)
 }
 
-func TestADeletionAfterItsKeyWasReusedIsReportedAndUnusedKeysAvoidIt(t *testing.T) {
+func TestADeletionAfterItsKeyWasReusedIsABadRecordAndUnusedKeysAvoidIt(t *testing.T) {
 	copyRows := func(teams stream.Table[int, streamtest.Team]) { teams.ToTopic("out") }
 	joinRows := func(teams stream.Table[int, streamtest.Team]) {
 		stream.JoinTables("join", teams, teams,
@@ -51,20 +51,37 @@ func TestADeletionAfterItsKeyWasReusedIsReportedAndUnusedKeysAvoidIt(t *testing.
 		back = append(back, [3]int{key + 100, key + 1, key})
 	}
 
-	warnings := func(read func(stream.Table[int, streamtest.Team]), moves [][3]int) (count int) {
+	// run returns the number of dead letters, and the job's error.
+	run := func(read func(stream.Table[int, streamtest.Team]), moves [][3]int, hasDeadLetters bool) (letters int, err error) {
 		streamtest.Run(t, 2, func(s *streamtest.Cluster) {
 			sendKeyChanges(s, moves)
-			j := stream.NewJob("j", stream.Config{Bounded: true})
+			j := stream.NewJob("j", stream.Config{Bounded: true, DeadLetters: hasDeadLetters})
 			read(stream.FromTable(j, "visits", debezium.Table[int, streamtest.Team]()))
-			require.NoError(s, s.StartJob(j).Wait())
-			count = strings.Count(s.Logged(), reusedKeyWarning)
+			err = s.StartJob(j).Wait()
+
+			for partition := range int32(s.PartitionCounts()["j.dead-letters"]) {
+				for _, letter := range s.Read("j.dead-letters", partition) {
+					require.Contains(s, streamtest.HeaderOf(letter, "kafka_dlt-exception-message"), reusedKeyError)
+					letters++
+				}
+			}
 		})
-		return count
+		return letters, err
 	}
 
-	require.Equal(t, 1, warnings(copyRows, shift))
-	require.Equal(t, 2, warnings(joinRows, shift), "each side has its own reader")
-	require.Zero(t, warnings(copyRows, append(detour, back...)))
+	// Each side of the join has its own reader.
+	for readers, read := range map[int]func(stream.Table[int, streamtest.Team]){1: copyRows, 2: joinRows} {
+		_, err := run(read, shift, false)
+		require.ErrorContains(t, err, reusedKeyError)
+		require.ErrorContains(t, err, "set Config.DeadLetters")
+
+		letters, err := run(read, shift, true)
+		require.NoError(t, err)
+		require.Equal(t, readers, letters)
+	}
+
+	_, err := run(copyRows, append(detour, back...), false)
+	require.NoError(t, err)
 }
 
 func TestAnInfiniteDateInTheKeyOfASnapshotIsReportedOnce(t *testing.T) {
