@@ -22,9 +22,9 @@ type ViewConfig[S any] struct {
 	Topic string
 	// Codec decodes the record values. For a flow's snapshot topic, use that flow's codec. Required.
 	Codec Codec[S]
-	// Changed, if not nil, is called after each change of a row, including during the initial load. For
-	// a deleted row, state is the zero value and ok is false. Calls are ordered per key and may be
-	// concurrent for different keys.
+	// Changed, if not nil, is called once for each row at the end of the initial load, before the view is ready,
+	// and then after each change of a row. It may read the view. For a deleted row, state is the zero value
+	// and ok is false. Calls are ordered per key and may be concurrent for different keys.
 	//
 	// A change of a key's collections is reported as a change of its row.
 	//
@@ -93,7 +93,7 @@ type ViewStatus struct {
 // of their commit. For a topic that does not fit in memory, use a [StoredView].
 //
 // If the topic is a flow's snapshot topic, the entries of its collections do not appear as rows. Read them
-// with [Map.Lookup] and [Map.Page]. Like [View.Get], these calls do not block on a View.
+// with [Map.Lookup] and [Map.Page]. Like [View.Get], these calls wait for the initial load.
 //
 // A View is safe for concurrent use and may be read from a fold. Lookups are not repeatable: an event that is
 // folded again after a crash may see newer rows than it did the first time.
@@ -177,19 +177,22 @@ func (v *View[S]) Status() ViewStatus { return ViewStatus(v.view.Status()) }
 // seconds. Sync fails if ctx is done or Run returns. Do not call it from a ViewConfig callback.
 func (v *View[S]) Sync(ctx context.Context) error { return v.view.Sync(ctx) }
 
-// Get returns a key's state and whether the key exists. It reads memory only and does not wait for
-// the view to be ready. The state is shared and must not be modified.
+// Get returns a key's state and whether the key exists. The state is shared and must not be modified.
+//
+// Get blocks until [View.Run] has finished the initial load, so the view's codec must not call it. After that it only reads
+// memory. If Run returns before the load has finished, Get sees only the rows loaded so far; [View.Ready] then fails.
 func (v *View[S]) Get(key string) (state S, ok bool) {
 	p, ok := v.view.Get(key)
 	return codecs.Value[S](p), ok
 }
 
-// Len returns the number of keys in the view.
+// Len returns the number of keys in the view. It does not wait for the initial load.
 func (v *View[S]) Len() int { return v.view.Len() }
 
 // All iterates, in no particular order, over the keys that exist when the iteration starts. It
 // yields each key's current state and skips keys that were deleted in the meantime. It copies the
-// key list and holds no lock while yielding, so the loop body may be slow.
+// key list and holds no lock while yielding, so the loop body may be slow. Like [View.Get], it waits for
+// the initial load.
 func (v *View[S]) All() iter.Seq2[string, S] {
 	return func(yield func(string, S) bool) { v.view.Range(withTypedState(yield)) }
 }
@@ -198,7 +201,7 @@ func (v *View[S]) All() iter.Seq2[string, S] {
 // after for the first page, and then the last key of the previous page. Only the last page has fewer than n rows.
 // A row with an empty key is on no page. The states are shared and must not be modified.
 //
-// Like [View.Get], Page does not wait for the view to be ready. The first call builds an index of the keys, which
+// Like [View.Get], Page waits for the initial load. The first call builds an index of the keys, which
 // the view keeps up to date from then on, and which takes about 64 bytes per key. The cost of later calls depends
 // on the page's size.
 func (v *View[S]) Page(prefix, after string, n int) []Entry[string, S] {
@@ -216,15 +219,15 @@ func withTypedState[S any](each func(string, S) bool) func(string, codecs.Pointe
 	return func(key string, state codecs.Pointer) bool { return each(key, codecs.Value[S](state)) }
 }
 
-func (v *View[S]) readEntries(_ context.Context, key string, q entries.Query) ([]entries.Row, error) {
-	return v.view.Entries(key, q)
+func (v *View[S]) readEntries(ctx context.Context, key string, q entries.Query) ([]entries.Row, error) {
+	return v.view.Entries(ctx, key, q)
 }
 
 // StoredView is like a [View], but keeps its rows in a store, usually on disk. Its memory use does not depend
 // on the number of keys. After a restart, it fetches only the records that the store is missing, provided
 // that the brokers support topic IDs (Kafka 2.8).
 //
-// Unlike with a View, reads can block and fail. They block while the local copy is incomplete, which is
+// Reads can block and fail. They block while the local copy is incomplete, which is
 // during the initial load and while a discarded copy is being reloaded. A reload or an error never makes a
 // key appear absent. The same applies to entries read with [Map.Lookup] and [Map.Page].
 //
@@ -305,7 +308,7 @@ func (v *StoredView[S]) readEntries(ctx context.Context, key string, q entries.Q
 	return v.view.Entries(ctx, key, q)
 }
 
-// ErrViewUnavailable matches the errors returned by reads of a [StoredView]. If a fold, timer, tick or
-// transform returns this error, [Retry] applies as usual. If the error persists, Run stops instead of writing
-// a dead letter.
+// ErrViewUnavailable matches the errors returned by reads of a [StoredView], or of the entries of a [View] that has
+// not loaded. If a fold, timer, tick or transform returns this error, [Retry] applies as usual. If the error
+// persists, Run stops instead of writing a dead letter.
 var ErrViewUnavailable = usercode.ErrViewUnavailable

@@ -410,10 +410,6 @@ func TestAViewFailsIfAPanicBlocksAnotherCall(t *testing.T) {
 		cl, err := kgo.NewClient(append(c.Kafka(), kgo.RecordPartitioner(kgo.ManualPartitioner()))...)
 		require.NoError(t, err)
 		defer cl.Close()
-		for partition, key := range []string{"ann", "bob"} {
-			r := &kgo.Record{Topic: c.Snapshots(), Partition: int32(partition), Key: []byte(key), Value: []byte("1")}
-			require.NoError(t, cl.ProduceSync(context.Background(), r).FirstErr())
-		}
 		var calls atomic.Int32
 		mutex, ended := make(chan struct{}, 1), make(chan error, 1)
 		v, err := flow.NewView(flow.ViewConfig[[]byte]{Topic: c.Snapshots(), Codec: flow.Bytes(), Changed: func(string, []byte, bool) {
@@ -425,6 +421,11 @@ func TestAViewFailsIfAPanicBlocksAnotherCall(t *testing.T) {
 		require.NoError(t, err)
 		go func() { ended <- v.Run(context.Background(), c.Kafka()...) }()
 		defer func() { <-mutex }()
+		require.NoError(t, v.Ready(context.Background()))
+		for partition, key := range []string{"ann", "bob"} {
+			r := &kgo.Record{Topic: c.Snapshots(), Partition: int32(partition), Key: []byte(key), Value: []byte("1")}
+			require.NoError(t, cl.ProduceSync(context.Background(), r).FirstErr())
+		}
 		c.Eventually("the view has ended", func() bool { return len(ended) > 0 })
 		require.EqualValues(t, 2, calls.Load())
 		err = <-ended
@@ -439,11 +440,6 @@ func TestAViewReportsAKeysChangesInOrder(t *testing.T) {
 		cl, err := kgo.NewClient(append(c.Kafka(), kgo.RecordPartitioner(kgo.ManualPartitioner()))...)
 		require.NoError(t, err)
 		defer cl.Close()
-		for partition, state := range []string{"old", "new"} {
-			r := &kgo.Record{Topic: c.Snapshots(), Partition: int32(partition), Key: []byte("ann"), Value: []byte(state)}
-			require.NoError(t, cl.ProduceSync(context.Background(), r).FirstErr())
-			time.Sleep(time.Second)
-		}
 		inChanged, resume := make(chan struct{}), make(chan struct{})
 		codec := flow.NewCodec("text", 1, func(s string) ([]byte, error) { return []byte(s), nil }, func(data []byte) (string, error) {
 			if string(data) == "new" {
@@ -463,10 +459,16 @@ func TestAViewReportsAKeysChangesInOrder(t *testing.T) {
 			reported = append(reported, state)
 		}})
 		defer stop()
+		require.NoError(t, v.Ready(context.Background()))
+		for partition, state := range []string{"old", "new"} {
+			r := &kgo.Record{Topic: c.Snapshots(), Partition: int32(partition), Key: []byte("ann"), Value: []byte(state)}
+			require.NoError(t, cl.ProduceSync(context.Background(), r).FirstErr())
+			time.Sleep(time.Second)
+		}
 		c.Eventually("the view has the new state", func() bool { state, _ := v.Get("ann"); return state == "new" })
 		synctest.Wait()
 		close(resume)
-		require.NoError(t, v.Ready(context.Background()))
+		require.NoError(t, v.Sync(context.Background()))
 		require.Equal(t, []string{"old", "new"}, reported)
 	})
 }
@@ -491,5 +493,68 @@ func TestAViewCreatesOnlyOneClientWithItsHooks(t *testing.T) {
 		require.NoError(t, <-ended)
 		require.EqualValues(t, 1, hook.clients.Load())
 		require.Greater(t, hook.requests.Load(), int32(20), "the hook sees the view's requests")
+	})
+}
+
+func TestTheReadsOfAViewWaitForItsFirstLoad(t *testing.T) {
+	persistencetest.Bubble(t, 2, func(c *persistencetest.Cluster) {
+		c.CreateTable("tiers", keyed("ann", "1"), keyed("bob", "2"), keyed("ann", "3"))
+		var v *flow.View[int]
+		var seen atomic.Int64 // the sum of the other rows that Changed has read
+		v, err := flow.NewView(flow.ViewConfig[int]{Topic: "tiers", Codec: flow.JSON[int](1), Changed: func(key string, _ int, _ bool) {
+			other, _ := v.Get(map[string]string{"ann": "bob", "bob": "ann"}[key])
+			seen.Add(int64(other))
+		}})
+		require.NoError(t, err)
+
+		var reads sync.WaitGroup
+		var ann int
+		var all map[string]int
+		var page []flow.Entry[string, int]
+		reads.Go(func() { ann, _ = v.Get("ann") })
+		reads.Go(func() { all = maps.Collect(v.All()) })
+		reads.Go(func() { page = v.Page("", "", 10) })
+		time.Sleep(time.Second)
+
+		ctx, stop := context.WithCancel(context.Background())
+		ended := make(chan error, 1)
+		go func() { ended <- v.Run(ctx, c.Kafka()...) }()
+		reads.Wait()
+		require.NoError(t, v.Ready(ctx))
+		stop()
+		require.NoError(t, <-ended)
+
+		require.Equal(t, 3, ann)
+		require.Equal(t, map[string]int{"ann": 3, "bob": 2}, all)
+		require.Len(t, page, 2)
+		require.EqualValues(t, 5, seen.Load())
+	})
+}
+
+func TestUndecodableMayReadAViewDuringItsFirstLoad(t *testing.T) {
+	persistencetest.Bubble(t, 2, func(c *persistencetest.Cluster) {
+		c.CreateTable("tiers", keyed("ann", "gold"), keyed("bob", "2"))
+		var v *flow.View[int]
+		var bob int
+		v, err := flow.NewView(flow.ViewConfig[int]{Topic: "tiers", Codec: flow.JSON[int](1), Undecodable: func(string, error) error {
+			bob, _ = v.Get("bob")
+			return nil
+		}})
+		require.NoError(t, err)
+
+		ctx, stop := context.WithTimeout(context.Background(), time.Minute)
+		defer stop()
+		go v.Run(ctx, c.Kafka()...)
+		require.NoError(t, v.Ready(ctx))
+		require.Equal(t, 2, bob)
+	})
+}
+
+func TestGetReturnsIfTheFirstLoadOfAViewFails(t *testing.T) {
+	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
+		v, stop := startView(t, c, flow.ViewConfig[int]{Topic: "nothing", Codec: flow.JSON[int](1)})
+		_, exists := v.Get("ann")
+		require.False(t, exists)
+		require.Error(t, stop())
 	})
 }

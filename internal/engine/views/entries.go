@@ -2,11 +2,13 @@ package views
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/engine/keystate/entries"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/state/localcopy"
@@ -33,7 +35,11 @@ func collectionNamed(headers []kgo.RecordHeader, key, name string) (id format.Co
 }
 
 // Entries returns the visible entries of a key that q selects.
-func (v *Memory) Entries(key string, q entries.Query) (found []entries.Row, _ error) {
+func (v *Memory) Entries(ctx context.Context, key string, q entries.Query) (found []entries.Row, _ error) {
+	if !v.awaitRows(ctx) {
+		return nil, fmt.Errorf("%w: %w", usercode.ErrViewUnavailable, cmp.Or(v.Ready(ctx), context.Cause(ctx)))
+	}
+
 	v.mu.RLock()
 	defer v.mu.RUnlock()
 	partition, ok := v.rows.PartitionOf(key)

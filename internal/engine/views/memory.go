@@ -20,6 +20,7 @@ type Memory struct {
 	cfg        Config
 	policyLock chan struct{} // held while Config.Undecodable is applied
 	index      keyIndex      // for Page
+	loaded     chan struct{} // closed under mu once the rows are complete, which is before the calls of Changed that Ready waits for
 
 	// These fields are guarded by mu.
 	rows           *viewrows.Table[codecs.Pointer]
@@ -37,6 +38,7 @@ func NewMemory(cfg Config) (*Memory, error) {
 		return nil, err
 	}
 	v := &Memory{viewBase: c, cfg: cfg, policyLock: make(chan struct{}, 1), notifying: make(map[string][]rowChange)}
+	v.loaded = make(chan struct{})
 	v.lastRetry = make(map[int32]time.Time)
 	v.rows = viewrows.New(func(key string, state codecs.Pointer, exists bool) {
 		v.index.record(key, exists)
@@ -72,8 +74,39 @@ func (v *Memory) follow(ctx context.Context, kafka []kgo.Opt) error {
 	}
 }
 
+// awaitRows blocks until the first load has ended, Run has returned or ctx ends. It reports whether the rows are complete.
+func (v *Memory) awaitRows(ctx context.Context) bool {
+	if wait.IsClosed(v.loaded) { // unlike the select, this takes no lock
+		return true
+	}
+
+	select {
+	case <-v.loaded:
+	case <-v.done:
+	case <-ctx.Done():
+	}
+	return wait.IsClosed(v.loaded)
+}
+
+// endFirstLoad lets reads proceed, and only then reports the rows to Config.Changed, which may read the view. The caller holds mu.
+func (v *Memory) endFirstLoad() {
+	if wait.IsClosed(v.loaded) {
+		return
+	}
+
+	close(v.loaded)
+	if v.cfg.Changed == nil {
+		return
+	}
+	for _, key := range v.rows.Keys() {
+		state, exists := v.rows.Get(key)
+		v.queueChange(key, state, exists)
+	}
+}
+
 // Get returns a key's state, which is shared, and whether the key exists.
 func (v *Memory) Get(key string) (state codecs.Pointer, ok bool) {
+	v.awaitRows(context.Background())
 	v.observeKey(key)
 
 	v.mu.RLock()
@@ -89,6 +122,7 @@ func (v *Memory) Len() int {
 
 // Range calls each for the keys that exist when it starts, until each returns false. It holds no lock during the calls.
 func (v *Memory) Range(each func(key string, state codecs.Pointer) bool) {
+	v.awaitRows(context.Background())
 	v.mu.RLock()
 	keys := v.rows.Keys()
 	v.mu.RUnlock()
@@ -139,6 +173,7 @@ func (v *Memory) applyUndecodablePolicy() bool {
 
 	// Config.Undecodable is user code, so it runs without mu. Skip ignores a row that has been replaced meanwhile.
 	for key, r := range final {
+		v.update(v.endFirstLoad) // no partition is loading, and the function may read the view
 		if !v.maySkip(key, r.Partition, r.Offset, r.Err) {
 			break // maySkip has failed the view
 		}

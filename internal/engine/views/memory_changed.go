@@ -1,6 +1,9 @@
 package views
 
-import "github.com/kafkafence/persistence/internal/values/codecs"
+import (
+	"github.com/kafkafence/persistence/internal/base/wait"
+	"github.com/kafkafence/persistence/internal/values/codecs"
+)
 
 // This file calls Config.Changed, in order per key and without holding the lock.
 
@@ -15,7 +18,7 @@ type rowChange struct {
 // goroutine is already reporting the key, that goroutine reports this change too, which keeps the
 // key's changes in order.
 func (v *Memory) queueChange(key string, state codecs.Pointer, exists bool) {
-	if v.cfg.Changed == nil {
+	if v.cfg.Changed == nil || !wait.IsClosed(v.loaded) { // see endFirstLoad
 		return
 	}
 

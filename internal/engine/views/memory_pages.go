@@ -1,6 +1,7 @@
 package views
 
 import (
+	"context"
 	"strings"
 	"sync"
 
@@ -61,6 +62,7 @@ func (v *Memory) buildIndex() {
 
 // Page returns the first n rows whose keys have the prefix and sort after the given key. Their states are shared.
 func (v *Memory) Page(prefix, after string, n int) (page []Row) {
+	v.awaitRows(context.Background())
 	v.index.build.Do(v.buildIndex)
 
 	v.mu.RLock()

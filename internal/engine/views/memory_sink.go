@@ -104,4 +104,7 @@ func (v memorySink) Progress(partition int32, p follow.Progress) {
 	v.recordProgress(partition, p)
 }
 
-func (v memorySink) Ready() { v.markReady() }
+func (v memorySink) Ready() {
+	v.update(v.endFirstLoad)
+	v.markReady()
+}

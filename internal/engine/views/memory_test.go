@@ -21,6 +21,7 @@ func TestNewestRowOfTwoPartitionsWins(t *testing.T) {
 	require.NoError(t, err)
 	now := time.Now()
 	sink := memorySink{v, t.Context()}
+	sink.Ready()
 	put := func(partition int32, value []byte, at time.Time) {
 		require.NoError(t, sink.Apply(partition, []*kgo.Record{{Key: []byte("a"), Value: value, Timestamp: at}}))
 	}
@@ -38,6 +39,7 @@ func TestOldRowsStayVisibleDuringAReload(t *testing.T) {
 	v, err := NewMemory(Config{Topic: "t", Codec: codecs.Erase(text)})
 	require.NoError(t, err)
 	sink := memorySink{v, t.Context()}
+	sink.Ready()
 	put := func(partition int32, value string, at time.Time) {
 		require.NoError(t, sink.Apply(partition, []*kgo.Record{{Key: []byte("a"), Value: []byte(value), Timestamp: at}}))
 	}
@@ -68,6 +70,7 @@ func TestTheIndexHasTheChangesDuringItsBuild(t *testing.T) {
 	v, err := NewMemory(Config{Topic: "t", Codec: codecs.Erase(text)})
 	require.NoError(t, err)
 	sink := memorySink{v, t.Context()}
+	sink.Ready()
 	put := func(key int, value []byte) {
 		require.NoError(t, sink.Apply(0, []*kgo.Record{{Key: fmt.Append(nil, key), Value: value}}))
 	}
