@@ -3,20 +3,23 @@
 // emits a discount for every tenth. Deploy it with kubernetes.yaml, or run it locally:
 //
 //	KAFKA_BROKERS=localhost:9092 go run .
-//	curl localhost:8080/ready localhost:8080/customers/ann localhost:8080/metrics
+//	curl localhost:8080/ready localhost:8080/metrics
 //
 // First create the topics orders, orders-discounts, orders-dead and orders-count. The last needs
 // cleanup.policy=compact and as many partitions as orders.
 //
 // The service reads these environment variables, and those in connection.go:
 //
-//	NAME      replaces "orders" in topic, group and transactional ID names
-//	LISTEN    HTTP listen address; the default is :8080
-//	ADDRESS   where other members forward queries; the default is port 8080 of POD_IP
+//	NAME               replaces "orders" in topic, group and transactional ID names
+//	LISTEN             HTTP listen address; the default is :8080
+//	ADDRESS            where other members forward queries; the default is port 8080 of POD_IP
+//	QUERY_TOKEN_FILE   enables GET /customers/KEY, for requests that have this file's text as their bearer token
+//	MESH               set it if the network has mutual TLS; otherwise queries are forwarded only to an https:// ADDRESS
 package main
 
 import (
 	"context"
+	"crypto/subtle"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -25,6 +28,7 @@ import (
 	"net/http"
 	"os"
 	"os/signal"
+	"strings"
 	"syscall"
 	"time"
 
@@ -122,7 +126,10 @@ func run(ctx context.Context) (err error) {
 func serve(module *persistence.Module, orders *flow.Flow[customer], registry *prometheus.Registry) (stop func() error, err error) {
 	mux := http.NewServeMux()
 	mux.Handle("/metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))
-	mux.Handle("GET /customers/{key...}", &answers.Handler[customer]{Flow: orders, Module: module})
+	if file := os.Getenv("QUERY_TOKEN_FILE"); file != "" {
+		queries := &answers.Handler[customer]{Flow: orders, Module: module, Forward: []string{"Authorization"}, TrustsNetwork: os.Getenv("MESH") != ""}
+		mux.Handle("GET /customers/{key...}", requireToken(file, queries))
+	}
 	probe := func(path string, check func(persistence.Health) error) {
 		mux.HandleFunc(path, func(w http.ResponseWriter, _ *http.Request) {
 			if err := check(module.Health()); err != nil {
@@ -143,4 +150,25 @@ func serve(module *persistence.Module, orders *flow.Flow[customer], registry *pr
 	server := &http.Server{Handler: mux, ReadHeaderTimeout: 10 * time.Second}
 	go server.Serve(listener)
 	return server.Close, nil
+}
+
+// requireToken passes on only the requests whose bearer token is the text of a file. It reads the file each time, so the token can
+// be rotated without a restart.
+func requireToken(file string, next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		text, err := os.ReadFile(file)
+		token := strings.TrimSpace(string(text))
+		if err != nil || token == "" {
+			slog.Error("QUERY_TOKEN_FILE is empty or unreadable, so queries are refused", "error", err)
+			http.Error(w, "the service has no token", http.StatusInternalServerError)
+			return
+		}
+
+		if subtle.ConstantTimeCompare([]byte(r.Header.Get("Authorization")), []byte("Bearer "+token)) != 1 {
+			w.Header().Set("WWW-Authenticate", "Bearer")
+			http.Error(w, "the bearer token is missing or wrong", http.StatusUnauthorized)
+			return
+		}
+		next.ServeHTTP(w, r)
+	})
 }

@@ -12,7 +12,7 @@
 // [persistence.Address]. A request is forwarded at most once.
 //
 // The handlers do no authentication or authorization. Wrap them in your own middleware, and list the
-// headers that it needs in Handler.Forward.
+// headers that it needs in Handler.Forward. Responses have Cache-Control: no-store, unless the middleware has set that header.
 package answers
 
 import (
@@ -75,9 +75,15 @@ type Handler[S any] struct {
 	Encode func(state S) (body []byte, contentType string, err error)
 	// Forward lists request headers to copy when a request is forwarded to another member, such as
 	// Authorization. By default only Accept is copied.
+	//
+	// After a member has crashed, any process may listen on its address. So a request with one of these headers
+	// is forwarded only to an https:// address, and otherwise fails with status 502.
 	Forward []string
-	// Client sends requests to other members. The default is http.DefaultClient. Redirects are never
-	// followed.
+	// TrustsNetwork also sends the headers in Forward over plain HTTP. Set it only if they are not secret, or if the
+	// network authenticates the members, as a service mesh with mutual TLS does.
+	TrustsNetwork bool
+	// Client sends requests to other members. Redirects are never followed. Unless it has a Transport, it
+	// connects directly, whatever HTTP_PROXY says.
 	Client *http.Client
 	// Patience is the timeout for each request, including forwarding. The default is 5 seconds.
 	Patience time.Duration
@@ -97,7 +103,8 @@ type handler struct {
 	flow           flowQueries         // reads and encodes this member's states, of a flow or of a table
 	module         *persistence.Module // knows the partitions' owners and their addresses
 	forwardHeaders []string            // copied to the requests to other members, in addition to Accept
-	client         *http.Client        // for those requests; nil for http.DefaultClient
+	trustsNetwork  bool                // those headers may go over plain HTTP
+	client         *http.Client        // for those requests; may be nil
 	timeout        time.Duration       // for the whole request, including forwarding
 	table          *served.Table       // converts keys between their text and their stored form; nil for a flow
 	loop           decoder             // nil except for a loop, of which the field flow only encodes the states
@@ -115,7 +122,7 @@ func (h *Handler[S]) source() flow.Source { return h.Flow }
 
 func (h *Handler[S]) untyped() *handler {
 	untyped := &handler{flow: typedQueries[S]{h}, module: h.Module, forwardHeaders: h.Forward, client: h.Client,
-		timeout: cmp.Or(h.Patience, 5*time.Second), hasEncode: h.Encode != nil}
+		trustsNetwork: h.TrustsNetwork, timeout: cmp.Or(h.Patience, 5*time.Second), hasEncode: h.Encode != nil}
 	if h.Table != nil {
 		untyped.useTable(served.Open[S](h.Table))
 	} else if h.State != nil {
@@ -221,7 +228,7 @@ func (h *handler) encodeJSON(key string, state any) (json.RawMessage, error) {
 
 // requestedKey returns the {key} of a valid request, and responds to any other.
 func requestedKey(w http.ResponseWriter, r *http.Request) (key string, ok bool) {
-	if !allowMethod(w, r) {
+	if !admit(w, r) {
 		return "", false
 	}
 	if key = r.PathValue("key"); key == "" {
@@ -230,8 +237,12 @@ func requestedKey(w http.ResponseWriter, r *http.Request) (key string, ok bool) 
 	return key, key != ""
 }
 
-// allowMethod reports whether a request is a GET or HEAD, and responds to any other.
-func allowMethod(w http.ResponseWriter, r *http.Request) bool {
+// admit reports whether a request is a GET or HEAD, and responds to any other. It keeps caches from storing the response,
+// unless the user's middleware has decided on that.
+func admit(w http.ResponseWriter, r *http.Request) bool {
+	if w.Header().Get("Cache-Control") == "" {
+		w.Header().Set("Cache-Control", "no-store")
+	}
 	if r.Method == http.MethodGet || r.Method == http.MethodHead {
 		return true
 	}

@@ -34,10 +34,12 @@ type hosts struct {
 	asked   []*http.Request
 	spec    flow.Spec[int] // overrides the defaults of the flows
 	more    []persistence.Option
+
+	trustsNetwork bool
 }
 
 func newHosts() *hosts {
-	return &hosts{of: make(map[string]http.Handler), modules: make(map[string]*persistence.Module)}
+	return &hosts{of: make(map[string]http.Handler), modules: make(map[string]*persistence.Module), trustsNetwork: true}
 }
 
 // withTwoMembers runs test with members at a:80 and b:80, and then stops them.
@@ -74,7 +76,7 @@ func (h *hosts) start(c *persistencetest.Cluster, name string) *persistencetest.
 		if err != nil {
 			return err
 		}
-		handler := &answers.Handler[int]{Flow: f, Module: m, Client: &http.Client{Transport: h}, Forward: []string{"Authorization"}}
+		handler := &answers.Handler[int]{Flow: f, Module: m, Client: &http.Client{Transport: h}, Forward: []string{"Authorization"}, TrustsNetwork: h.trustsNetwork}
 		mux := http.NewServeMux()
 		mux.Handle("/counts/{key...}", handler)
 		mux.Handle("GET /counts", handler.Pages())

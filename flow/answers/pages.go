@@ -69,7 +69,7 @@ const (
 )
 
 func (h *handler) servePage(w http.ResponseWriter, r *http.Request) {
-	if !allowMethod(w, r) {
+	if !admit(w, r) {
 		return
 	}
 	if h.loop != nil && h.module == nil {

@@ -12,6 +12,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -35,6 +36,9 @@ const (
 
 	maxBody = 64 << 20
 )
+
+// directTransport uses no proxy, which would see the forwarded credentials and the states.
+var directTransport = &http.Transport{ForceAttemptHTTP2: true, IdleConnTimeout: 90 * time.Second}
 
 type peerRequest struct {
 	method, uri           string
@@ -90,11 +94,14 @@ func (h *handler) roundTrip(ctx context.Context, r *http.Request, member string,
 	if err != nil {
 		return response{}, err
 	}
-	for _, name := range append([]string{"Accept"}, h.forwardHeaders...) {
-		if values := r.Header.Values(name); len(values) > 0 {
-			request.Header[http.CanonicalHeaderKey(name)] = values
-		}
+
+	copyHeaders(request.Header, r.Header, h.forwardHeaders...)
+	if len(request.Header) > 0 && base.Scheme != "https" && !h.trustsNetwork {
+		return response{}, errors.New("the headers in Handler.Forward are not sent over plain HTTP, which cannot tell a member from another process " +
+			"at its address; use https:// in persistence.Address, or set Handler.TrustsNetwork if the network authenticates the members")
 	}
+
+	copyHeaders(request.Header, r.Header, "Accept")
 	request.Header.Del("Accept-Encoding") // the transport decompresses only what it asked for itself
 	request.Header.Set(forwardedHeader, "1")
 	request.Header.Set(groupHeader, h.escapedGroup())
@@ -102,7 +109,11 @@ func (h *handler) roundTrip(ctx context.Context, r *http.Request, member string,
 	if q.searchesAllPartitions {
 		request.Header.Set(searchHeader, "1")
 	}
-	client := *cmp.Or(h.client, http.DefaultClient)
+
+	client := *cmp.Or(h.client, new(http.Client))
+	if client.Transport == nil {
+		client.Transport = directTransport
+	}
 	client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 	resp, err := client.Do(request)
 	if err != nil {

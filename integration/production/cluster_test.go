@@ -168,7 +168,7 @@ func (s *secured) run(name string) *process {
 
 	cmd := exec.Command(s.service)
 	cmd.Env = append(os.Environ(), "NAME="+name, "LISTEN="+p.at, "KAFKA_BROKERS="+strings.Join(s.Secure(), ","), "KAFKA_CA="+s.ca,
-		"KAFKA_USER="+name, "KAFKA_PASSWORD_FILE="+filepath.Join(s.dir, name+".password"))
+		"KAFKA_USER="+name, "KAFKA_PASSWORD_FILE="+filepath.Join(s.dir, name+".password"), "QUERY_TOKEN_FILE="+filepath.Join(s.dir, name+".token"))
 	cmd.Stderr = &p.log
 	p.Process = subprocess.StartInTest(s, cmd)
 	return p

@@ -21,8 +21,14 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(kafkatest.Main(m)) }
 
-func (p *process) get(path string) (status int, body string) {
-	r, err := http.Get("http://" + p.at + path)
+func (p *process) get(path string) (status int, body string) { return p.getWithToken(path, "") }
+
+func (p *process) getWithToken(path, token string) (status int, body string) {
+	request, err := http.NewRequest(http.MethodGet, "http://"+p.at+path, nil)
+	require.NoError(p.s, err)
+	request.Header.Set("Authorization", "Bearer "+token)
+
+	r, err := http.DefaultClient.Do(request)
 	if err != nil {
 		return 0, err.Error()
 	}
@@ -53,6 +59,7 @@ func TestTheServiceRunsWithTheDocumentedACLs(t *testing.T) {
 	s := start(t)
 	s.createTopics("orders")
 	s.file("orders.password", "old")
+	s.file("orders.token", "secret")
 	s.setPassword("orders", "old")
 	s.allow("orders", permissions...)
 	require.NotContains(t, s.doctor("orders"), "FAIL  ")
@@ -67,6 +74,8 @@ func TestTheServiceRunsWithTheDocumentedACLs(t *testing.T) {
 			p.hasMetric(`persistence_input_lag_offsets{group="orders",partition="1",topic="orders"} 0`)
 	})
 	status, state := p.get("/customers/ann")
+	require.Equal(t, http.StatusUnauthorized, status, state)
+	status, state = p.getWithToken("/customers/ann", "secret")
 	require.Equal(t, http.StatusOK, status, state)
 	require.JSONEq(t, `{"Orders": 20}`, state)
 	if file := os.Getenv("KEEP_METRICS"); file != "" {
