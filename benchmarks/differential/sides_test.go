@@ -106,6 +106,13 @@ func runOurs(t *testing.T, op operator, events []event) (o outcome) {
 	for _, r := range driver.Outputs(spec.LateTopic) {
 		o.late = append(o.late, indexOf(events, valueOf(r)))
 	}
+
+	// A join also reports events that it has used, which Kafka Streams does not. Only the dropped events are compared.
+	var before, after, grace int64
+	if _, err := fmt.Sscanf(op.command, "join %d %d %d", &before, &after, &grace); err == nil {
+		dropped := olderThan(events, before+after+grace)
+		o.late = slices.DeleteFunc(o.late, func(i int) bool { return !slices.Contains(dropped, i) })
+	}
 	o.sortByKey()
 	return o
 }

@@ -20,8 +20,11 @@ import (
 //
 // Two matching events pair if the window of either event is open at both arrivals. At each arrival, the time
 // of the arriving event's input decides whether the window is open. Each event is therefore stored for up to
-// Before+After+Grace. An event that is more than Before+After+Grace behind belongs to no open window, and is
-// late.
+// Before+After+Grace.
+//
+// An event is reported as late if it may have missed a partner: if its own window has closed, or if it is more than
+// Grace behind and its partners can be emitted as unmatched. A late event still gets its remaining results, unless it is
+// more than Before+After+Grace behind.
 type JoinSpec struct {
 	// Left and Right are the input topics. For a side that is rekeyed, use the topic in Rekey.To. With
 	// [Join], they may be the same topic.
@@ -30,8 +33,7 @@ type JoinSpec struct {
 	// be. Both may be zero.
 	Before, After time.Duration
 	// Grace is how long a window stays open after its end. No pair is missed among events that are at most
-	// Grace behind the time of their own inputs. An older event misses the pairs whose windows have closed,
-	// and is reported only if it is old enough to be late.
+	// Grace behind the time of their own inputs. An older event misses the pairs whose windows have closed.
 	Grace time.Duration
 	// Output builds the record for a pair; see "Output functions" in the package documentation. The
 	// default timestamp is the later of the two event times. For an unmatched event of a [LeftJoin] or

@@ -35,10 +35,26 @@ func TestAnEventBehindItsInputPairsInAnOpenWindow(t *testing.T) {
 			d.expect("1000+1010")
 			d.sendBehind("right", 1020, 1100)
 			d.expect("1000+1020")
-			d.expectLate()
+			d.expectLate("1010", "1020") // each may have missed an earlier partner
 			d.sendBehind("right", 1000, 1101)
 			d.expect()
-			d.expectLate("1000")
+			d.expectLate("1010", "1020", "1000")
+		})
+	}
+}
+
+func TestAnEventThatMissesItsPartnerIsLate(t *testing.T) {
+	for name, join := range joinKinds {
+		t.Run(name, func(t *testing.T) {
+			d := drive(t, must(join(joinSpec(0, 100*ms, 10*ms))), "left", "right")
+			d.send("left", 1000)
+			d.sendBehind("right", 1095, 1105)
+			d.expect("1000+1095")
+			d.expectLate()
+
+			d.sendBehind("right", 1090, 1111)
+			d.expect()
+			d.expectLate("1090")
 		})
 	}
 }
@@ -53,7 +69,11 @@ func TestALeftEventBehindItsInputFindsAnEarlierPartner(t *testing.T) {
 			d.send("left", 1000)
 			d.watermark(2000)
 			d.expect(want...)
-			d.expectLate()
+			if name == "outer" { // its partner was emitted as unmatched
+				d.expectLate("1000")
+			} else {
+				d.expectLate()
+			}
 			d.expectDeleted()
 		})
 	}
@@ -222,7 +242,8 @@ func TestJoinsAndDeduplicationInEveryMergeOrder(t *testing.T) {
 					}
 					usedBehind += len(behind.Late) - len(want.Late)
 				}
-				require.Positive(t, usedBehind, "no event was used after its grace period")
+				isLateAfterGrace := operation == "outerjoin" // any of an event's partners may have been emitted as unmatched
+				require.Equal(t, isLateAfterGrace, usedBehind == 0, "%d events are not late after their grace period", usedBehind)
 			})
 		})
 	}

@@ -177,10 +177,27 @@ func (p *program) modelJoin(o *outcome, key string, events []logged) {
 		}
 	}
 	for _, e := range events {
+		if p.mayMissPartner(e, emitsUnmatched) {
+			o.Late = append(o.Late, e.name)
+		}
 		if emitsUnmatched[e.input] && !matched[e.name] {
 			o.Results = append(o.Results, key+" "+[...]string{e.name + "+", "+" + e.name}[e.input])
 		}
 	}
+}
+
+// mayMissPartner reports whether a punctual partner of the event could fail to pair with it.
+func (p *program) mayMissPartner(e logged, emitsUnmatched [2]bool) bool {
+	behind := e.now - e.at - p.Grace
+	asLeft := behind > p.Advance || (emitsUnmatched[1] && behind > 0)
+	asRight := behind > p.Size || (emitsUnmatched[0] && behind > 0)
+	switch {
+	case p.Operation == "selfjoin":
+		return asLeft || asRight
+	case e.input == 0:
+		return asLeft
+	}
+	return asRight
 }
 
 func (p *program) modelDeduplication(o *outcome, key string, events []logged) {

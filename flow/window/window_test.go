@@ -228,7 +228,7 @@ func TestJoinBoundaries(t *testing.T) {
 	d.watermark(119)
 	d.send("left", 106, 105, 104, 103) // the last moment of the first one's window, and so for the right events at 104
 	d.expect("106+104", "106+104")
-	d.expectLate("88", "103")
+	d.expectLate("89", "88", "102", "105", "104", "103") // their own windows have closed
 	d.watermark(122)
 	d.expect()
 	d.expectDeleted()

@@ -202,6 +202,10 @@ func (j *joiner) fold(side *joinSide) Fold {
 			return nil
 		}
 
+		if !j.Exact && j.mayMissPartner(side, at, now) { // it still gets the pairs that are left
+			k.ReportLate(event)
+		}
+
 		// Store the event before looking for partners, because in a self-join it pairs with itself.
 		e := j.store(k, side, encodeEvent(event), at, now)
 		matched, err := j.emitPairs(k, side, e, arrived.IsReplay)
@@ -215,6 +219,19 @@ func (j *joiner) fold(side *joinSide) Fold {
 		}
 		return err
 	}
+}
+
+// mayMissPartner reports whether arrivedInTime can be false for an event, even if its partner is punctual. That is when
+// a join with Exact may have deleted the event's earliest partner.
+func (j *joiner) mayMissPartner(side *joinSide, at, now int64) bool {
+	tolerance := side.windowLength
+	switch {
+	case j.opposite(side).unmatched != nil: // the window of the earliest partner ends at the event's time
+		tolerance = 0
+	case j.Left == j.Right:
+		tolerance = min(j.left.windowLength, j.right.windowLength)
+	}
+	return now > at+tolerance+j.grace
 }
 
 // store adds an encoded event to a side, and schedules its expiry. The entry's key consists of the event's
