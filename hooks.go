@@ -77,6 +77,8 @@ func (p partitionHooks) Client() *kgo.Client                    { return p.m.gro
 func (p partitionHooks) Assigned() int                          { return len(p.m.assigned.Handles()) }
 func (p partitionHooks) ReportWaits(waits func() stall.Flow)    { p.watchdog.ReportWaits(waits) }
 func (p partitionHooks) PastUntil() time.Time                   { return p.m.cfg.pastUntil }
+func (p partitionHooks) SentUntil() int64                       { return p.m.cfg.sentUntil() }
+func (p partitionHooks) IsDrained() bool                        { return p.isDrained }
 func (p partitionHooks) HandlerAllowance() time.Duration        { return p.m.watchdog.HandlerAllowance() }
 func (p partitionHooks) Failing() *failing.Tracker              { return &p.failing }
 func (p partitionHooks) CheckSession() error                    { return p.m.group.CheckSession() }

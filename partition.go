@@ -60,6 +60,7 @@ type Partition struct {
 
 	// The takeover sets these fields.
 	history          string                 // names the snapshot log's history; a local copy of another history is discarded
+	isDrained        bool                   // see reconcile.Facts.IsDrained
 	hasEarlierCommit bool                   // the takeover has found the library's metadata of an earlier owner
 	appliedEnds      []int64                // see pollloop.TickStart
 	loadedHandler    Handler                // what the positionLoader has returned; nil without one

@@ -740,6 +740,7 @@ func (t *takeover) inheritMetadata(cfg *commit.Config, facts reconcile.Facts, pl
 		previous, hasState = format.ParseMetadata(t.position)
 	}
 	t.hasEarlierCommit = hasState
+	t.isDrained = facts.IsDrained
 
 	if hasState && !plan.Rebuild {
 		cfg.FormerInputs = previous.RemovedInputs(t.m.cfg.user.Topics)

@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/engine/call"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
@@ -162,7 +163,7 @@ func TestARecordTimestampInTheFutureExpiresNoKeys(t *testing.T) {
 
 	spec.MaxClockSkew = time.Hour
 	d, _ = send(spec)
-	require.Equal(t, map[string]int{"a": 1, "b": 1}, d.States())
+	require.Equal(t, map[string]int{"a": 3, "b": 1}, d.States())
 }
 
 func TestInputsAreMergedByTheExtractedTime(t *testing.T) {
@@ -401,5 +402,63 @@ func TestATimerFiresWhenTheWallClockHasSteppedPastIt(t *testing.T) {
 		setError(2 * time.Hour)
 		time.Sleep(3 * time.Second)
 		require.Equal(t, map[string]string{"k": "-1"}, c.State())
+	})
+}
+
+// sendAhead writes an event from a fast clock. With Cluster.Produce, it would not count as being in the future.
+func sendAhead(t *testing.T, c *persistencetest.Cluster, key string, lead time.Duration) {
+	cl, err := kgo.NewClient(c.Kafka()...)
+	require.NoError(t, err)
+	defer cl.Close()
+
+	event := &kgo.Record{Topic: c.Input(), Key: []byte(key), Value: []byte(key), Timestamp: time.Now().Add(lead)}
+	require.NoError(t, cl.ProduceSync(context.Background(), event).FirstErr())
+}
+
+func TestAnEventFromTheFutureFiresNoTimerAndSeesItsOwnTime(t *testing.T) {
+	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
+		spec := flow.Spec[int]{Codec: flow.JSON[int](1), Clock: flow.WatermarkClock, Fold: func(_ context.Context, k *flow.Key[int], _ *kgo.Record) error {
+			k.State++
+			k.ExpireAt(k.Now().Add(30 * time.Second))
+			return nil
+		}}
+		sendAhead(t, c, "ann", 0)
+		sendAhead(t, c, "fast", 50*time.Second)
+		sendAhead(t, c, "ann", 0)
+		m := c.Start(service(spec))
+		c.Settle(m)
+		require.Equal(t, map[string]string{"ann": "2", "fast": "1"}, c.State())
+
+		time.Sleep(time.Minute)
+		sendAhead(t, c, "bob", 0)
+		c.Settle(m)
+		require.Equal(t, map[string]string{"bob": "1", "fast": "1"}, c.State())
+	})
+}
+
+func TestATransformAnnouncesNoTimeInTheFuture(t *testing.T) {
+	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
+		c.CreateTopic("link")
+		sendAhead(t, c, "ann", 0)
+		sendAhead(t, c, "fast", 50*time.Second)
+		sendAhead(t, c, "bob", 0)
+		forward, err := flow.NewTransform(flow.Transform{Links: []string{"link"}, Each: func(_ context.Context, e *kgo.Record) ([]*kgo.Record, error) {
+			return []*kgo.Record{{Topic: "link", Key: e.Key, Value: e.Value}}, nil
+		}})
+		require.NoError(t, err)
+		c.Settle(c.Start(func(ctx context.Context, opts ...persistence.Option) error {
+			m, err := persistence.New(append(opts, persistence.Stateless())...)
+			if err != nil {
+				return err
+			}
+			defer m.Close(context.Background())
+			return forward.Run(ctx, m)
+		}))
+
+		events := c.Read("link")
+		require.Len(t, events, 3)
+		times, err := format.ParseRekeyed(format.RekeyedHeader(events[2]))
+		require.NoError(t, err)
+		require.LessOrEqual(t, times.SourceTime, times.EventTime, "the punctual event is behind its source")
 	})
 }

@@ -180,7 +180,7 @@ func (k *Key[S]) ExpireAt(at time.Time) { call.Unseal(&k.sealedKey).ExpireAt(at)
 // Now is called:
 //
 //   - In a fold with [WatermarkClock], it is the time of the input that the event came from. With
-//     Spec.InOrder, it is the time of the event itself.
+//     Spec.InOrder, or for an event from the future, it is the time of the event itself.
 //   - In a timer, it is the timer's due time.
 //   - In a tick with WatermarkClock, it is the watermark. With Spec.InOrder, it is the time up to which
 //     events are due.
@@ -188,7 +188,7 @@ func (k *Key[S]) ExpireAt(at time.Time) { call.Unseal(&k.sealedKey).ExpireAt(at)
 // A tick that runs before the partition has an event time sees a time in 1970. A tick's time is never later
 // than the time of an event or timer that is still queued, except when a slow call is delaying that event or
 // timer.
-func (k *Key[S]) Now() time.Time { return call.Unseal(&k.sealedKey).Now() }
+func (k *Key[S]) Now() time.Time { return call.Unseal(&k.sealedKey).NowOrEventTime() }
 
 // EventTime returns the time of the current event, in whole milliseconds. This is the result of
 // Spec.Timestamp if it is set, and the record's timestamp otherwise. An event from a link (see Spec.Links)

@@ -174,8 +174,8 @@ type Spec[S any] struct {
 	Timestamp func(event *kgo.Record) (time.Time, error)
 
 	// MaxClockSkew limits how far in the future an event's time may be. It applies if Timestamp is set or the
-	// clock is [WatermarkClock]. The default is one minute. If MaxClockSkew is longer than the grace period,
-	// a single producer with a fast clock can cause on-time events to be treated as late.
+	// clock is [WatermarkClock]. The default is one minute. An accepted event that is more than a second ahead of
+	// this member's clock takes effect at its own time, and does not advance the time of its input.
 	//
 	// By default, the event's time is compared with this member's clock when the event is read, so a later
 	// run can accept an event that an earlier run rejected. With SkewFromRecord, or if the topic uses

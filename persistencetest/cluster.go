@@ -69,6 +69,7 @@ type Cluster struct {
 	// pastUntil is the date up to which the members count no event as being in the future. It is zero unless Produce has moved
 	// the clock. It is written under the lock of clock, and a member reads it once the date is final.
 	pastUntil time.Time
+	sentUntil atomic.Int64 // see extension.SentUntil
 
 	members  []*Member   // all that were started
 	machines machinePool // the local stores that stopped members leave to new members
@@ -96,6 +97,9 @@ type topicPartition struct {
 //
 // Later events do not move the clock; use time.Sleep to reach a wall-clock timer or an idle timeout. They count as being in the
 // future only if they are more than a year after that first date.
+//
+// In production, an event from the future does not advance event time. Here, event time can always reach the latest Timestamp that
+// you have passed to Produce, so that a later event closes windows. To test a producer with a fast clock, write with your own client.
 //
 // A loop's ticks and deadlines follow the timestamps of the events, and the virtual clock once a partition has caught up.
 // So produce a dated backlog in one call. To reach a later tick or deadline, call time.Sleep and then [Cluster.Settle]. To skip days at no
@@ -229,7 +233,7 @@ func (c *Cluster) Start(run Run) *Member {
 			time.Sleep(time.Millisecond) // lets a Produce directly after Start name the input and choose the date
 		}
 		c.clock.keepCurrentDate()
-		opts = append(opts, partitionapi.PastUntilOption(c.pastUntil))
+		opts = append(opts, partitionapi.PastUntilOption(c.pastUntil), partitionapi.SentUntilOption(c.sentUntil.Load))
 		m.err = run(ctx, append(opts, persistence.Kafka(kgo.ConsumeTopics(c.subscription(additional)...)))...)
 	}()
 	c.env.Cleanup(func() {
@@ -275,6 +279,7 @@ func (c *Cluster) produce(topic string, r *kgo.Record) {
 	c.env.Helper()
 	record := *r
 	record.Topic, record.Partition = topic, c.partitionOf(r.Key)
+	c.sentUntil.Store(max(c.sentUntil.Load(), r.Timestamp.UnixMilli()))
 	require.NoError(c.env, c.env.Admin.ProduceSync(c.env.Ctx, &record).FirstErr())
 }
 

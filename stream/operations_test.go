@@ -1,7 +1,6 @@
 package stream_test
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"strconv"
@@ -11,10 +10,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
-	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/internal/testing/streamtest"
@@ -365,7 +362,7 @@ func TestTheTestDriverRejectsMisuse(t *testing.T) {
 	require.ErrorContains(t, stream.Send(d, "words", "b"), "the input has ended")
 }
 
-func TestTheDefaultSkewLimitIsNoWarningAndLateRecordsLeaveNoSnapshot(t *testing.T) {
+func TestLateRecordsLeaveNoSnapshot(t *testing.T) {
 	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
 		c.SetInputs("words")
 		c.CreateTopic("out")
@@ -374,14 +371,8 @@ func TestTheDefaultSkewLimitIsNoWarningAndLateRecordsLeaveNoSnapshot(t *testing.
 		j := stream.NewJob("j", stream.Config{Bounded: true})
 		counts := stream.Count("count", stream.ByRecordKey(streamtest.WordsOf(j, "words", time.Second)), window.Tumbling(time.Minute, 0))
 		stream.Fold("fold", stream.ByRecordKey(stream.Map(counts, func(c streamtest.WordCount) string { return c.Key })), streamtest.Concatenate, nil).To("out", nil, nil)
-		var log faketest.Log
-		require.NoError(t, c.Start(func(ctx context.Context, opts ...persistence.Option) error {
-			return j.Run(ctx, append(opts, persistence.Logger(log.Logger()))...)
-		}).Wait())
+		require.NoError(t, c.Start(j.Run).Wait())
 
-		notices := log.Lines("is above the grace period")
-		require.Len(t, notices, 1, "only for the step that reads the source")
-		require.Contains(t, notices[0], "level=INFO")
 		require.Equal(t, []string{`"a"`}, streamtest.RecordValues(c.Read("out")))
 		require.Equal(t, []string{`"b"`}, streamtest.RecordValues(c.Read("j.late")))
 		for _, r := range c.Read("j.count.state") {

@@ -51,13 +51,15 @@ type Source[T any] struct {
 
 	// Wait is how long results wait for out-of-order events. It is measured in event time, from the newest
 	// event in the partition. An event that is delayed by more than Wait still counts, unless a step has
-	// already finalized a result that the event would change; see "Time" in the package documentation. An event
-	// that is dated ahead of the member's clock is held back until its time, and does not close anything early.
+	// already finalized a result that the event would change; see "Time" in the package documentation.
 	// You can change Wait in a rolling deploy.
 	//
 	// By default, windows, joins, timers and folds with several inputs wait for five seconds of event time. The
 	// default wait also ends once five seconds have passed on the wall clock and the partition has been read to
-	// its end. With the default wait, a timestamp in the future does close windows.
+	// its end.
+	//
+	// With any wait, an event that is dated ahead of the member's clock does not advance event time, and takes
+	// effect at its own time.
 	//
 	// A record that was dated in the future no longer looks wrong if the job reads it later, from a backlog.
 	// With IdleTimeout, the job therefore distrusts a record that is more than Wait ahead of its partition. The
@@ -126,7 +128,7 @@ type Source[T any] struct {
 	// the fold may store the whole backlog.
 	//
 	// A step that also reads a source without ArrivalTime still waits for the event time of that source. A
-	// job's time never moves backward, so if a wrong timestamp has moved it into the future, run "fencectl
+	// job's time never moves backward, so if it is in the future, run "fencectl
 	// reset-time" before you add ArrivalTime.
 	//
 	// While a downstream step waits for this source's time, each partition commits about twice a second, even

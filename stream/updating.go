@@ -58,15 +58,13 @@ type WindowKey[K comparable] struct {
 //
 // # Lagging partitions and wrong timestamps
 //
-// Windows are kept longer while a source partition is lagging. If a partition is quiet, or has had a timestamp
+// Windows are kept longer while a source partition is lagging. If a partition is quiet, or its time is
 // in the future, windows are kept for up to two more days, and until the job has caught up. That can be three
 // days if the events pass through another step first. An event beyond the grace period may therefore be accepted
 // in one replay and be late in another. Event time never advances past the newest event of all partitions, unless
 // [Source.IdleTimeout] is set. Behind [ByRecordKey], only expiring windows follow the events of other partitions.
 //
-// An event that is dated in the future gets its own row. If the windows are downstream of another step, such as
-// a [Lookup], the event also does not advance its partition's time. Every step that runs in time order
-// downstream of the same source then holds the event back until its time.
+// An event that is dated in the future gets its own row, and does not advance its partition's time.
 //
 // If an upstream step holds results back because of a quiet partition, these results are treated like any other
 // delayed events, and can be late.

@@ -39,7 +39,7 @@ type Windowed[K comparable, A any] struct {
 // refuses its record in JOB.late, which has the source's key and value. The header stream.missed-windows then has an
 // inclusive range, as FIRST,LAST in Unix milliseconds: the event counts in no window that ends in that range.
 //
-// If a wrong timestamp has moved the partition's time more than a minute into the future, a delayed event counts in no
+// If a member's wrong clock has left the partition's time more than a minute in the future, a delayed event counts in no
 // sliding window, so that you can replay the event after "fencectl reset-time".
 func Count[K comparable, T any](name string, in Keyed[K, T], windows window.Windows) Stream[Windowed[K, int64]] {
 	s := eventops.BeginCount(name, in.keyed, reflect.TypeFor[K]())

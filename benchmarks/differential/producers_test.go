@@ -88,6 +88,7 @@ func (p *payments) ledger() ledger {
 
 // closeWindows writes a payment of 0 to each partition.
 func (p *payments) closeWindows(at time.Time) {
+	time.Sleep(time.Until(at)) // an event from the future closes nothing
 	for partition := range int32(p.PartitionsOf(p.Input)) {
 		key := p.Read(p.Input, partition)[0].Key
 		closing := &kgo.Record{Topic: p.Input, Partition: partition, Key: key, Value: []byte("0"), Timestamp: at}

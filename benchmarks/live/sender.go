@@ -70,7 +70,7 @@ func (s *sender) randomGap(rate int) time.Duration {
 }
 
 // sendClosing makes every earlier event show in a result. Three events for each key complete its last discount. Their
-// timestamps are in the future, because only later events close the windows of Kafka Streams.
+// timestamps are in the future, because only later events close the windows of Kafka Streams. Ours close by their idle timeout.
 func (s *sender) sendClosing(ctx context.Context) error {
 	produced := kgo.AbortingFirstErrPromise(s.client)
 	for i := range 3 * keys {

@@ -96,7 +96,7 @@ var options = []option{
 	{"to-brokers", "HOST:PORT,...", "bootstrap servers of the new cluster (default: the same cluster)", false, func(s *settings, value string) error { return s.copyState.conn.SetBrokers(value) }},
 	{"to-command-config", "FILE", "client properties file for the new cluster, to which no other TLS or SASL option applies", false, stringFlag(func(s *settings) *string { return &s.copyState.conn.CommandConfig })},
 	{"resume-at", "POSITION", "where each new input resumes: one of the names above, or a time such as 2027-01-04T09:00:00Z", false, setResumeAt},
-	{"reset-time", "", "leave the event time behind, after a timestamp in the future", false, boolFlag(func(s *settings) *bool { return &s.copyState.resetsTime })},
+	{"reset-time", "", "leave the event time behind, if it is in the future", false, boolFlag(func(s *settings) *bool { return &s.copyState.resetsTime })},
 	{"transactional-id", "ID", "resolve only this transaction (default all)", false, stringFlag(func(s *settings) *string { return &s.transactionalID })},
 	{"outcome", "OUTCOME", "commit or abort, if the coordinator's log does not show it", false, setOutcome},
 	{"producer-stopped", "", "confirm that no running member uses the transactional IDs to complete", false, boolFlag(func(s *settings) *bool { return &s.producerStopped })},

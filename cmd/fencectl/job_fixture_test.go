@@ -16,6 +16,8 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/engine/partitionapi"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/stream"
@@ -73,9 +75,16 @@ func (f *jobFixture) try(ctx context.Context, line string) (status int, printed 
 }
 
 func (f *jobFixture) options() []persistence.Option {
-	return []persistence.Option{persistence.Logger(f.log.Logger()), persistence.Kafka(f.dialer...),
+	return []persistence.Option{persistence.Logger(f.log.Logger()), persistence.Kafka(f.dialer...), followsFuture,
 		persistence.Kafka(kgo.SeedBrokers(f.Brokers...), kgo.FetchMaxWait(2*time.Second), kgo.DisableClientMetrics())}
 }
+
+// The tests of reset-time need a committed time in the future. So the fixture's members follow any event, as if their own
+// clocks were as far ahead. ignoresFuture restores the default.
+var (
+	followsFuture = partitionapi.SentUntilOption(func() int64 { return format.EndOfTime })
+	ignoresFuture = partitionapi.SentUntilOption(func() int64 { return 0 })
+)
 
 // start runs a member, and waits until it is ready.
 func (f *jobFixture) start(job *stream.Job, more ...persistence.Option) (stop func()) {

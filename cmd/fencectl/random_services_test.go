@@ -34,7 +34,7 @@ type randomService struct {
 	outputs []checkedOutput
 	run     func(context.Context, ...persistence.Option) error
 
-	hasGrace bool // the job has Source.Grace instead of Source.Wait, so a visit from the future moves its time
+	hasGrace bool // the job has Source.Grace instead of Source.Wait, and runs with followsFuture
 
 	network *kit.Network
 	broken  atomic.Bool
@@ -53,6 +53,9 @@ func (s *randomService) deadLetters() string { return s.name + ".dead-letters" }
 func (r *randomRun) startAll(services []*randomService, more ...persistence.Option) {
 	for _, s := range services {
 		options := append(r.options(), more...)
+		if !s.hasGrace {
+			options = append(options, ignoresFuture)
+		}
 		if r.needs("resolve") {
 			s.network = r.NewNetwork()
 			options = append(options, persistence.Kafka(s.network.Opt()), persistence.RepairMarkers(false))

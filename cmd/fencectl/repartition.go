@@ -31,7 +31,9 @@ every expansion is checked before the first move.
 Old partitions must have no unprocessed records for keys that move. If the new count is
 a multiple of the old count, a running service clears this backlog. A stopped service
 cannot start before the move; --drain lets it start on the old partitions only, and
-prints the steps to follow. --drain also lets the service resolve a mismatch.
+prints the steps to follow. --drain also lets the service resolve a mismatch. The event
+time of a job's step stands still during a drain, so its windows and timers wait until
+after the move.
 
 With any other count, a backlog from before and after the growth cannot be drained. Nor
 can a loop or flow with timers, expiry, ticks or event time drain once an added partition
@@ -313,9 +315,6 @@ func (r *repartitionRun) reportBlockedMove(plan *repartition.Plan, members int) 
 	for _, problem := range plan.Problems {
 		r.note("%s", problem)
 	}
-	if plan.CanDrain() && plan.DrainMayMissEvents() && !r.repartition.drain {
-		r.note(warnDrainPassesEvents)
-	}
 	switch {
 	case plan.DrainsMismatch:
 		r.note("first check that group %s belongs to the service that writes %s: a wrong name also causes a mismatch, "+
@@ -363,10 +362,6 @@ func (r *repartitionRun) drain(ctx context.Context, mover *repartition.Mover, pl
 	return nil
 }
 
-const warnDrainPassesEvents = "WARNING: the added partitions have records, which wait until the state is moved. If the step has windows, " +
-	"timers or time order, a drain passes their times: they become late, and timers fire without them. To avoid that, raise Source.Wait " +
-	"above the age that the oldest of them will have when the job has caught up after the move, and lower it again only then"
-
 type drainRow struct {
 	DryRun     bool     `json:"dry_run"`
 	Partitions int      `json:"partitions"` // the service can process partitions 0 to Partitions-1
@@ -374,10 +369,6 @@ type drainRow struct {
 }
 
 func (r *repartitionRun) printDrainSteps(plan *repartition.Plan) {
-	if plan.DrainMayMissEvents() {
-		r.note(warnDrainPassesEvents)
-	}
-
 	row := drainRow{DryRun: r.dryRun, Partitions: plan.From}
 	if plan.DrainNeedsStoppedProducers() {
 		row.Steps = append(row.Steps, "Stop all producers until the last step. Otherwise their records would reach partitions that do not have their keys' state. "+

@@ -3,6 +3,8 @@ package main
 import (
 	"context"
 	"encoding/json"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -204,17 +206,14 @@ func TestDoctorFailsIfKeysInUnusedPartitionsStopTheJob(t *testing.T) {
 	}
 }
 
-func TestTheAdviceForADrainKeepsTheWindowsOfAJobsStepOpen(t *testing.T) {
-	tier.Long(t)
+// drainBehindAddedEvents moves a step whose old partition has later events than an added partition. The key stays keeps its
+// partition, and has a visit in each of the minutes 0 to 2. The key leaves has two more visits in minute 0. Both have one in minute 10.
+func drainBehindAddedEvents(t *testing.T, job *stream.Job, check func(f *jobFixture, stays, leaves string)) {
 	stays, leaves := keyAt(t, "stays", 0, 0), keyAt(t, "leaves", 0, 2)
-	withWait := func(wait time.Duration) *stream.Job {
-		job := stream.NewJob("j", stream.Config{})
-		perMinute("sum", stream.ByRecordKey(stream.From(job, "visits", stream.Source[string]{Wait: wait}))).To("out", nil, nil)
-		return job
-	}
 	withJobFixture(t, 2, func(f *jobFixture) {
+		f.epoch = time.Now().Truncate(time.Minute).Add(-10 * time.Minute)
 		f.visit(0, 0, leaves)
-		f.runBriefly(withWait(0))
+		f.runBriefly(job)
 		f.visit(0, 0, leaves)
 		f.expandVisitsTo(4)
 		for minute := range 3 {
@@ -222,17 +221,76 @@ func TestTheAdviceForADrainKeepsTheWindowsOfAJobsStepOpen(t *testing.T) {
 			f.visit(2, minute, leaves)
 		}
 
-		require.Contains(f, f.call(exitProblem, repartitionSum), "WARNING: the added partitions have records")
-		require.Contains(f, f.call(exitOK, repartitionSum+" --drain"), "raise Source.Wait")
-		f.drain(withWait(2 * time.Hour))
+		f.call(exitProblem, repartitionSum)
+		f.call(exitOK, repartitionSum+" --drain")
+		f.drain(job)
+		require.Empty(f, f.Read("out", 0), "event time has advanced during the drain")
 		f.call(exitOK, repartitionSum)
-		f.runBriefly(withWait(2 * time.Hour))
 
-		defer f.start(withWait(0))()
 		f.visit(0, 10, stays)
 		f.visit(2, 10, leaves)
-		staysOnce, leavesOnce := "sum "+stays+" 1", "sum "+leaves+" 1"
-		f.expect("out", staysOnce, staysOnce, staysOnce, "sum "+leaves+" 3", leavesOnce, leavesOnce)
+		defer f.start(job)()
+		check(f, stays, leaves)
 		require.Empty(f, f.Read("j.late", 0))
+	})
+}
+
+func TestADrainKeepsTheWindowsOfAJobsStepOpen(t *testing.T) {
+	tier.Long(t)
+	for name, source := range map[string]stream.Source[string]{
+		"default": {},
+		"Wait":    {Wait: time.Second, IdleTimeout: 20 * time.Second},
+	} {
+		t.Run(name, func(t *testing.T) {
+			job := stream.NewJob("j", stream.Config{})
+			perMinute("sum", stream.ByRecordKey(stream.From(job, "visits", source))).To("out", nil, nil)
+			drainBehindAddedEvents(t, job, func(f *jobFixture, stays, leaves string) {
+				staysOnce, leavesOnce := "sum "+stays+" 1", "sum "+leaves+" 1"
+				f.expect("out", staysOnce, staysOnce, staysOnce, "sum "+leaves+" 3", leavesOnce, leavesOnce)
+			})
+		})
+	}
+}
+
+func TestADrainFiresNoTimerOfAJobsStep(t *testing.T) {
+	tier.Long(t)
+	countUntilSilent := func(k *textKey, e stream.Event[string]) error {
+		k.State += "x"
+		k.SetTimer("silent", e.Time.Add(90*time.Second))
+		return nil
+	}
+	report := func(k *textKey, _ string) error {
+		k.Emit(k.Key + " " + k.State)
+		k.Delete()
+		return nil
+	}
+
+	job := stream.NewJob("j", stream.Config{})
+	stream.Fold("sum", stream.ByRecordKey(stream.From(job, "visits", stream.Source[string]{})), countUntilSilent, report).To("out", nil, nil)
+	drainBehindAddedEvents(t, job, func(f *jobFixture, stays, leaves string) {
+		f.expect("out", stays+" xxx", leaves+" xxxxx")
+	})
+}
+
+func TestADrainEndsNoDeadlineByArrivalTime(t *testing.T) {
+	tier.Long(t)
+	awaitReply := func(k *textKey, _ stream.Event[string]) error {
+		if !k.Exists() {
+			k.SetTimer("deadline", k.Time().Add(25*time.Second)) // it passes during the drain
+		}
+		k.State += "x"
+		return nil
+	}
+	report := func(k *textKey, _ string) error {
+		k.Emit(k.Key + " " + k.State)
+		return nil
+	}
+
+	job := stream.NewJob("j", stream.Config{})
+	stream.Fold("sum", stream.ByRecordKey(stream.From(job, "visits", stream.Source[string]{ArrivalTime: true})), awaitReply, report).To("out", nil, nil)
+	drainBehindAddedEvents(t, job, func(f *jobFixture, _, leaves string) {
+		f.await("the deadline, after the visits of the added partition", func() bool {
+			return slices.ContainsFunc(f.Read("out", 0), func(r *kgo.Record) bool { return strings.Contains(string(r.Value), leaves+" xxxxx") })
+		})
 	})
 }

@@ -14,7 +14,7 @@ import (
 
 var resetTimeCommand = command{
 	name:    "reset-time",
-	summary: "reset the event time of a stopped job after a timestamp in the future",
+	summary: "reset the event time of a stopped job if it is in the future",
 	description: `Resets every event time in a job that is more than a minute ahead of this machine's
 clock. The next event in the affected source partition then sets the time. Stop all
 members first. The state and the sources' offsets are kept, and each event is still
@@ -36,8 +36,8 @@ records after the source's unread events. If that step has windows, stop the pro
 and let the job catch up before you stop the members. Start the producers again after the
 replay.
 
-With Source.Wait, an event from the future does not advance event time, so there is
-nothing to reset. The event takes effect when its own time is reached.
+An event from the future does not advance event time unless the member's clock is ahead
+too, so usually there is nothing to reset. The event takes effect at its own time.
 
 The command resets nothing if an affected partition has a mismatch, because a reset
 could hide the mismatch. This check reads the partition's state, also with --dry-run.
@@ -121,7 +121,7 @@ func runResetTime(ctx context.Context, s *session) error {
 	switch {
 	case len(reset) == 0:
 		s.note("no time is in the future; there is nothing to do")
-		s.note("an event from the future that has moved no time, as with Source.Wait, still takes effect at its own time")
+		s.note("an event from the future that has moved no time still takes effect at its own time")
 	case s.dryRun:
 		s.note("nothing was changed; stop the job, and run this without --dry-run")
 	default:

@@ -76,7 +76,7 @@ func TestResetTimeRevivesAJobAfterAnyInterruption(t *testing.T) {
 			withJobFixture(t, 1, func(f *jobFixture) {
 				f.stopInTheFuture()
 				f.start(f.resetJob())()
-				for _, message := range []string{"accepted an event from the future", "came too late", "the committed stream time is in the future"} {
+				for _, message := range []string{"came too late", "the committed stream time is in the future"} {
 					require.Contains(f, strings.Join(f.log.Lines(message), ""), "fencectl "+resetTime, message)
 				}
 				require.Equal(f, 4, strings.Count(f.call(exitOK, resetTime+" --dry-run -o json"), `"step"`))

@@ -9,8 +9,8 @@
 // milliseconds, up to 100 years.
 //
 // The input logs alone determine the final results and which events are late. Restarts and fetch order make
-// no difference. There are two exceptions: when IdleTimeout is set, and when an event from the future is
-// checked against the member's clock (see SkewFromRecord).
+// no difference. There are two exceptions: when IdleTimeout is set, and when an event is ahead of the
+// member's clock (see flow.Spec.MaxClockSkew).
 //
 // Late events are passed to [flow.Key.ReportLate]. A window's state is freed when the window closes, and a
 // key without open windows is deleted. docs/guides/time.md explains event time, late events and idle inputs.

@@ -40,7 +40,7 @@ func publicFold(fold windowing.Fold) foldFunc {
 		if call.KeyOf(k).Clock() != timing.WatermarkClock {
 			return windowing.ErrClock
 		}
-		return fold(call.KeyOf(k), windowing.Event{Record: event, Time: k.EventTime().UnixMilli(), Now: k.Now().UnixMilli()})
+		return fold(call.KeyOf(k), windowing.Event{Record: event, Time: k.EventTime().UnixMilli(), Now: call.KeyOf(k).Now().UnixMilli()})
 	}
 }
 

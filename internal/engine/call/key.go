@@ -245,6 +245,14 @@ func (k *Key) Now() time.Time {
 	return time.Now()
 }
 
+// NowOrEventTime is Now, except for an event that is ahead of its input. A deadline that counts from the input's time would be too early.
+func (k *Key) NowOrEventTime() time.Time {
+	if !k.expired() && k.scope.task != nil && k.scope.task.IsAhead {
+		return k.EventTime()
+	}
+	return k.Now()
+}
+
 // EventTime returns the ordering time of the call's event, or Now for a timer or tick. For a delayed event, see Times.
 func (k *Key) EventTime() time.Time {
 	if k.input == nil {

@@ -1,9 +1,7 @@
 package call
 
 import (
-	"context"
 	"fmt"
-	"log/slog"
 	"slices"
 	"time"
 
@@ -31,24 +29,6 @@ const DefaultMaxClockSkew = time.Minute
 
 // UncheckedSkew is a Spec.MaxClockSkew that accepts every time which a source can have accepted.
 const UncheckedSkew = 250 * 365 * 24 * time.Hour
-
-// ReportSkewAboveGrace logs that an accepted event can make punctual ones late. That holds for most windows with the
-// default settings, so it is a warning only if the user has chosen the limit. A Grace of 0 may just be unset, and in a job it always is.
-func (s *Spec) ReportSkewAboveGrace(log *slog.Logger) {
-	graceMayBeUnset := s.Time.Grace() == 0 && (!s.Time.InOrder() || s.Wording != nil)
-	if s.MaxClockSkew <= s.Time.Grace() || graceMayBeUnset {
-		return
-	}
-	level := slog.LevelInfo
-	if s.MaxClockSkew != DefaultMaxClockSkew {
-		level = slog.LevelWarn
-	}
-	log.Log(context.Background(), level, s.Wording.FlowOrJob("Spec.MaxClockSkew is above the grace period, "+
-		"so one producer with a fast clock can make other producers' events late; "+
-		"to reject the fast producer's events instead, lower MaxClockSkew to the grace period and set Spec.Poison",
-		"Source.MaxClockSkew is above the grace period, so one producer with a fast clock can make other producers' events late; "+s.LatenessSettings().SkewAdvice()),
-		"max_clock_skew", s.MaxClockSkew, "grace", s.Time.Grace())
-}
 
 // ChecksTimestamps reports whether event times are extracted and validated.
 func (s *Spec) ChecksTimestamps() bool { return s.Timestamp != nil || s.Time.HasWatermark() }
@@ -193,6 +173,9 @@ func WithPoisonAdvice(err error, poison failure.Policy) error {
 
 // IsOrdered reports whether a task's event is to be folded in time order.
 func (s *Spec) IsOrdered(t *Task) bool {
+	if t.IsAhead && s.Time.FollowsLog() { // it would otherwise wait for a later event, and be overtaken
+		return false
+	}
 	return s.Time.InOrder() && t.Forwarded == nil && t.Err == nil && len(t.Key) > 0 && !t.Late && !t.Untimed
 }
 

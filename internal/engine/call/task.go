@@ -37,6 +37,7 @@ type Task struct {
 	isNextInOrder   bool             // with Spec.InOrder: no event that arrives later is to be folded before this one
 	lacksEventTime  bool             // the event has waited, and DelayedBy is not known yet
 	Late            bool             // it is behind the grace period
+	IsAhead         bool             // it is after the time of its input, which it has not moved
 	HasArrivalRange bool             // not set for an event that has waited
 	Untimed         bool             // it is from one of Spec.UntimedInputs
 	AnyOrder        bool             // its outputs need no order with those of other keys; see timing.Rows

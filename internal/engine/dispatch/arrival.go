@@ -183,6 +183,9 @@ func (d *Dispatcher) assignArrivalTime(t *call.Task, latest time.Time) int64 {
 	// The estimate may come from a fast clock, so it must not fire a timer.
 	setArrivalRange(t, arrival.Range{Earliest: times.Earliest, Latest: times.Latest})
 	d.clock.RaiseNewestEvent(times.Estimate)
+	if d.isFrozen {
+		return d.clock.Time(input)
+	}
 	d.clock.Raise(input, times.Earliest)
 	return times.Earliest
 }

@@ -50,6 +50,8 @@ type Dispatcher struct {
 	isIdle        atomic.Bool     // Spec.IdleTimeout has advanced all inputs since their last record; commits read it
 	isChecking    bool            // a result of MaintainWatermark has not reached FinishTimeCheck yet
 
+	isFrozen       bool              // nothing moves event time, because unread events wait in added partitions; see Partition.IsDrained
+	present        int64             // an event is in the future if it is ahead of this time, in Unix milliseconds; wallClock sets it
 	partitions     int               // of the inputs at the takeover; 0 without a module
 	inheritedTime  int64             // the watermark by which earlier owners may have closed windows
 	streamTime     int64             // the highest event time so far, or the watermark, in Unix milliseconds
@@ -117,6 +119,7 @@ func (d *Dispatcher) resumeTime() (err error) {
 	now := d.Machine.Now()
 	d.clock = &inputTimes{watermark.New(committedTimes(&d.Config), now), d.Partition, d.Inputs.All}
 	d.receiver = chain.NewReceiver(d.clock.Clock, d.Partition, d.Inputs.All)
+	d.isFrozen = d.Partition.IsDrained()
 	if d.Spec.HasArrivalTime {
 		d.resumeArrivals()
 	} else {
@@ -199,7 +202,10 @@ func (d *Dispatcher) wallClock() (now, latest time.Time) {
 	if d.Machine.Simulated != nil { // it may be on either side of the real clock
 		latest = wait.Later(latest, time.Now())
 	}
-	return now, wait.Later(latest, d.Partition.PastUntil())
+
+	latest = wait.Later(latest, d.Partition.PastUntil())
+	d.present = max(latest.UnixMilli(), d.Partition.SentUntil())
+	return now, latest
 }
 
 // buildTask fills an empty task with a record's key and times, moves the clock, and decides whether the event is late. It returns false for
@@ -359,17 +365,22 @@ func (d *Dispatcher) advanceInputTime(t *call.Task, linked format.Rekeyed, lates
 	case t.FromLink: // a link's time is what its senders announce, and an event can carry such an announcement
 		d.receiver.AnnounceEvent(input, t.Event, latest.Add(d.Spec.MaxClockSkew))
 		return d.clock.ObserveRekeyed(input, linked)
-	case d.Spec.Time.IgnoresFuture():
-		// An earlier owner may have followed an event that this owner would ignore: one from the future, under other settings, or a jump
-		// that a pause in live traffic has explained. The windows that it has closed stay closed.
-		followed := min(t.OrderTime, d.inheritedTime)
-		hasSetInheritedTime := t.OrderTime == d.inheritedTime
-		if hasSetInheritedTime || watermark.IsFuture(followed, latest.UnixMilli()) {
-			d.clock.Raise(input, followed)
-		}
-		return d.clock.ObserveUnlessFuture(input, d.jumps.credibleTime(input, t.OrderTime, latest), latest.UnixMilli())
+	case d.isFrozen:
+		t.IsAhead = t.OrderTime > d.clock.Time(input)
+		return d.clock.Time(input)
 	}
-	return d.clock.ObserveEvent(input, t.OrderTime)
+
+	// An earlier owner may have followed an event that this owner would ignore: one that only this clock finds in the future, or a jump
+	// that a pause in live traffic has explained. The windows that it has closed stay closed.
+	followed := min(t.OrderTime, d.inheritedTime)
+	hasSetInheritedTime := t.OrderTime == d.inheritedTime
+	if hasSetInheritedTime || watermark.IsFuture(followed, d.present) {
+		d.clock.Raise(input, followed)
+	}
+
+	inputTime := d.clock.ObserveUnlessFuture(input, d.jumps.credibleTime(input, t.OrderTime, latest), d.present)
+	t.IsAhead = t.OrderTime > inputTime && d.clock.LastEventWasFuture(input)
+	return inputTime
 }
 
 // setRowKeyAndTimes sets the key and the clocks of a task for a table's row, which has no event time of its own. It
@@ -505,8 +516,7 @@ func (d *Dispatcher) assignPosition(t *call.Task, now time.Time) {
 	timestamp := t.OrderTime
 	if d.clock != nil {
 		input := int(t.Source.Input)
-		isIgnored := d.Spec.Time.IgnoresFuture() && d.clock.LastEventWasFuture(input) // a fast clock must not keep its input from being idle
-		if !isIgnored {
+		if !d.clock.LastEventWasFuture(input) { // a fast clock must not keep its input from being idle
 			d.clock.MarkActive(input, now)
 		}
 		d.streamTime = d.clock.Watermark()
@@ -540,6 +550,8 @@ func (d *Dispatcher) offerWithClock(tasks []call.Task) {
 		d.streamTime = d.offeredWatermark()
 		d.endTracker.observe(d.clock)
 		d.Partition.Metadata().RaiseWatermark(d.streamTime)
+	}
+	if d.clock != nil && !d.isFrozen { // the added partitions would inherit these times
 		d.saveArrivalsToMetadata()
 	}
 

@@ -7,24 +7,30 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/eventtime/watermark"
 )
 
-// jumps applies timing.Wait.FiltersJumps. Without that setting it has no inputs.
+// jumps applies timing.Wait.FiltersJumps. Under a wait that ends on the wall clock, it treats an event from a slightly fast clock as a jump
+// once its time has come, because no result may need a further event there. Otherwise it has no inputs.
 //
 // A jump is ignored only until the backlog is processed. The wall clock had passed a jump when it was read, so the punctual events
 // before its time are in the log. Once the input is processed up to the end that it had then, the jump counts, as it would have in
 // live traffic.
 type jumps struct {
-	clock  *inputTimes
-	inputs []inputJumps
+	clock   *inputTimes
+	inputs  []inputJumps
+	filters bool // timing.Wait.FiltersJumps
 }
 
 // inputJumps is the state of one input. Times are Unix milliseconds.
 type inputJumps struct {
 	filter  watermark.JumpFilter
 	highest int64      // of the events that were not from the future
+	ahead   int64      // the highest of the events that were less than maxAwaitedLead in the future
 	trusted int64      // the time of the last check that has passed
 	events  int64      // how many the filter has seen
 	check   *jumpCheck // nil unless one is in flight
 }
+
+// maxAwaitedLead keeps one event from the far future from hiding those whose time comes soon.
+const maxAwaitedLead = time.Minute
 
 // jumpCheck waits until an input is processed up to an end of its log.
 type jumpCheck struct {
@@ -38,9 +44,12 @@ type jumpCheck struct {
 
 // resumeJumps continues with the jumps that the previous owner has committed.
 func resumeJumps(policy *timing.Policy, clock *inputTimes, now time.Time) jumps {
-	j := jumps{clock: clock}
+	j := jumps{clock: clock, filters: policy.FiltersJumps()}
+	if policy.EndsOnWallClock() {
+		j.inputs = make([]inputJumps, len(clock.inputs))
+	}
 	for i := range clock.inputs {
-		if policy.FiltersJumps() {
+		if j.filters {
 			j.inputs = append(j.inputs, inputJumps{filter: watermark.NewJumpFilter(policy.Wait(), now), highest: clock.partition.Metadata().Jump(i)})
 		} else { // otherwise each commit would repeat a jump from before the setting was removed
 			clock.partition.Metadata().SetJump(i, 0)
@@ -63,14 +72,25 @@ func (j *jumps) saveToMetadata() {
 // remembered for finishChecks to apply later. A time in the future is returned unchanged, because
 // watermark.Clock handles it.
 func (j *jumps) credibleTime(input int, eventTime int64, wall time.Time) int64 {
-	if j.inputs == nil || watermark.IsFuture(eventTime, wall.UnixMilli()) {
+	if j.inputs == nil {
 		return eventTime
 	}
 
-	j.clock.RaiseNewestEvent(eventTime)
 	in := &j.inputs[input]
-	in.highest = max(in.highest, eventTime)
+	isFuture := watermark.IsFuture(eventTime, wall.UnixMilli())
+	if !j.filters && isFuture && eventTime < wall.Add(maxAwaitedLead).UnixMilli() {
+		in.ahead = max(in.ahead, eventTime)
+	}
+	if isFuture {
+		return eventTime
+	}
+
 	in.events++
+	if !j.filters {
+		return eventTime
+	}
+	j.clock.RaiseNewestEvent(eventTime)
+	in.highest = max(in.highest, eventTime)
 
 	// finishChecks does not raise an input that has had events during the check, so the trusted time can be ahead of the clock.
 	return in.filter.Next(max(j.clock.Time(input), in.trusted), eventTime, wall)
@@ -78,9 +98,13 @@ func (j *jumps) credibleTime(input int, eventTime int64, wall time.Time) int64 {
 
 // beginChecks returns a new check for each input that has had an event ahead of its time, which was ignored as a sudden jump.
 // The caller looks up the end of the log for each check.
-func (j *jumps) beginChecks() (checks []*jumpCheck) {
+func (j *jumps) beginChecks(wall time.Time) (checks []*jumpCheck) {
 	for i := range j.inputs {
-		if in := &j.inputs[i]; in.check == nil && in.highest > j.clock.Time(i) {
+		in := &j.inputs[i]
+		if in.ahead <= wall.UnixMilli() {
+			in.highest = max(in.highest, in.ahead)
+		}
+		if in.check == nil && in.highest > j.clock.Time(i) {
 			in.check = &jumpCheck{topic: j.clock.inputs[i].Topic, highest: in.highest, events: in.events}
 			checks = append(checks, in.check)
 		}

@@ -49,6 +49,11 @@ func (d *Dispatcher) MaintainWatermark() (check TimeCheck, ok bool) {
 	if d.isChecking { // another goroutine is still writing to the previous check
 		return check, false
 	}
+	if d.isFrozen { // events still need their arrival times
+		check.arrival = d.beginArrivalCheck()
+		d.isChecking = check.arrival != nil
+		return check, d.isChecking
+	}
 	check.quiet = d.idle.findQuietIfDue(now)
 
 	// An earlier check has looked up the ends of the logs, and the inputs may have reached them since.
@@ -61,7 +66,7 @@ func (d *Dispatcher) MaintainWatermark() (check TimeCheck, ok bool) {
 	check.wallClockClose = d.wallClockWait.begin(now)
 	check.overdue = d.expiry.checkOverdue(&d.Config, now)
 	check.needsOthers = d.expiry.needsOthers(&d.Config, now)
-	check.jumps = d.jumps.beginChecks()
+	check.jumps = d.jumps.beginChecks(d.Machine.Wall(now))
 	check.arrival = d.beginArrivalCheck()
 
 	hasInputs := len(check.quiet.inputs)+len(check.jumps) > 0

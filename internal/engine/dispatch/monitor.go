@@ -12,7 +12,6 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/lateness"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/watermark"
-	"github.com/kafkafence/persistence/internal/engine/eventtime/wording"
 )
 
 // timeMonitor collects the evidence about one partition's event time. Only the driver's loop uses it, except for
@@ -25,8 +24,6 @@ type timeMonitor struct {
 	grace          int64 // the milliseconds by which an event can be behind without being late
 	maxSkew        int64 // in milliseconds
 	inputs         []monitoredInput
-
-	ignoresFuture bool // an event that is ahead of the member's clock does not move its input's time
 
 	status    atomic.Pointer[timeStatus] // the last check; nil without WatermarkClock
 	watermark lastChange[int64]
@@ -59,7 +56,6 @@ func newTimeMonitor(c *Config) *timeMonitor {
 		settings:       c.Spec.LatenessSettings(),
 		grace:          policy.GraceOrWait().Milliseconds(),
 		maxSkew:        c.Spec.MaxClockSkew.Milliseconds(),
-		ignoresFuture:  policy.IgnoresFuture(),
 		inputs:         make([]monitoredInput, len(c.Inputs.All)),
 		late:           make([]*lateness.Tally, len(c.Inputs.All)),
 	}
@@ -131,7 +127,7 @@ func (m *timeMonitor) observe(t *call.Task, now, wall time.Time) {
 	// Otherwise the input has its time from an earlier owner, an idle timeout or an announcement, and no record here is to blame.
 	newestSetTime := t.InputTime == in.newest.Time && in.newest.Time > in.Start
 	switch {
-	case t.OrderTime > in.newest.Time:
+	case t.OrderTime > in.newest.Time && !t.IsAhead:
 		in.setNewest(t, age, aheadOfTimestamp)
 	case mayBeLate && newestSetTime:
 		t.MovedBy = in.shareNewest(t.Event)
@@ -186,20 +182,14 @@ func (m *timeMonitor) rememberForwardedTime(t *call.Task) {
 // its record's timestamp. Validation compares the time with only one of the two, so the event has passed.
 func (m *timeMonitor) warnOfTimeAhead(t *call.Task, wall time.Time) {
 	log := m.log.With("input", t.Event.Topic, "offset", t.Source.Offset, "event_time", loggedTime(t.OrderTime), "record_timestamp", loggedTime(t.Event.Timestamp.UnixMilli()))
-	isInFuture := t.OrderTime-wall.UnixMilli() > m.maxSkew
-
-	switch {
-	case isInFuture && m.ignoresFuture:
+	if t.OrderTime-wall.UnixMilli() > m.maxSkew {
 		log.Warn("accepted an event from the future; the event takes effect at its own time, and closes no windows before then; check the clock that sets its record's timestamp")
-	case isInFuture:
-		log.Warn("accepted an event from the future, because its record's timestamp is in the future too; " +
-			"the event can make other events late, so check the clock that sets that timestamp" +
-			m.settings.Wording.FlowOrJob("", "; to recover, "+wording.ResetAdvice+"; "+m.settings.SkewAdvice()))
-	default:
-		log.Warn("accepted an event only because time has passed: " +
-			"the event is more than Spec.MaxClockSkew ahead of its record's timestamp, and can make other events late; " +
-			"set Spec.SkewFromRecord to reject such events in every run")
+		return
 	}
+
+	log.Warn("accepted an event only because time has passed: " +
+		"the event is more than Spec.MaxClockSkew ahead of its record's timestamp, and can make other events late; " +
+		"set Spec.SkewFromRecord to reject such events in every run")
 }
 
 // explain returns the cause of a late event of an input. If the event was forwarded, it also replaces MovedBy with the
@@ -288,7 +278,7 @@ func (m *timeMonitor) logWatermark(s *timeStatus, now time.Time) {
 // Notices counts a flow's late events, and limits the log lines about event time that its partitions would all repeat. The zero value
 // is ready for concurrent use.
 type Notices struct {
-	skew, overtakenTimer, wrongTimestamps sync.Once
+	overtakenTimer, wrongTimestamps sync.Once
 
 	ahead wait.Reminder
 	idle  wait.Reminder

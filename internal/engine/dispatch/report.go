@@ -45,9 +45,6 @@ func newReporter(c *Config, clock *inputTimes, buffer *linkBuffer) *Reporter {
 		return r
 	}
 
-	if len(spec.LinkInputs) < len(c.Inputs.All) { // the sender of a link has checked its events' times
-		c.Notices.skew.Do(func() { spec.ReportSkewAboveGrace(c.Partition.Logger()) })
-	}
 	r.monitor = newTimeMonitor(c)
 	if clock == nil { // there is no watermark to watch
 		return r

@@ -142,9 +142,9 @@ func step(t *testing.T, in timing.Input, mode timing.Mode, acceptsDelayed timing
 
 func TestAnEventBeforeTheCutoffIsDelayedOrLate(t *testing.T) {
 	const newest = 10_000
-	grace := timing.Sources(2, timing.Grace(time.Second), false)
-	wait := timing.Sources(2, timing.Wait{Period: time.Second}, false)
-	waitInLinks := timing.OneSourceDelayingLinks([]string{"link"}, timing.DefaultWait{Period: time.Second}, false)
+	grace := timing.Sources(2, timing.Grace(time.Second))
+	wait := timing.Sources(2, timing.Wait{Period: time.Second})
+	waitInLinks := timing.OneSourceDelayingLinks([]string{"link"}, timing.DefaultWait{Period: time.Second})
 
 	type condition struct {
 		place, callClock, waited int64
@@ -170,8 +170,8 @@ func TestAnEventBeforeTheCutoffIsDelayedOrLate(t *testing.T) {
 		"stored past the cutoff":    {step(t, wait, timing.StoresDelayed{}, acceptAll), 2000, condition{9001, 9000, 1000, false}, 9000},
 		"only the links wait":       {step(t, waitInLinks, timing.Immediate{}, acceptAll), 9500, condition{newest, newest, 1000, false}, newest},
 
-		"one log sorts without a delay": {step(t, timing.Sources(1, nil, false), timing.Sorted{}, acceptAll), 2000, condition{newest, newest, 0, false}, newest},
-		"two logs wait for their ties":  {step(t, timing.Sources(2, nil, false), timing.Sorted{}, acceptAll), 2000, condition{newest, newest, 0, false}, 9999},
+		"one log sorts without a delay": {step(t, timing.Sources(1, nil), timing.Sorted{}, acceptAll), 2000, condition{newest, newest, 0, false}, newest},
+		"two logs wait for their ties":  {step(t, timing.Sources(2, nil), timing.Sorted{}, acceptAll), 2000, condition{newest, newest, 0, false}, 9999},
 	} {
 		t.Run(name, func(t *testing.T) {
 			p := newPartition(t, call.Spec{Time: test.policy}, "in")
@@ -291,7 +291,7 @@ func TestADefaultWaitEndsOnTheWallClockOnceItsInputIsProcessed(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			wait := timing.DefaultWait{Period: 2 * time.Second, EndsOnWallClock: test.endsOnWallClock}
-			p := newPartition(t, call.Spec{Time: step(t, timing.Sources(1, wait, false), timing.Immediate{}, acceptAll)}, "in")
+			p := newPartition(t, call.Spec{Time: step(t, timing.Sources(1, wait), timing.Immediate{}, acceptAll)}, "in")
 			require.NoError(t, p.send(event("in", newest)))
 			if test.isCommitted {
 				p.commit()
@@ -305,7 +305,7 @@ func TestADefaultWaitEndsOnTheWallClockOnceItsInputIsProcessed(t *testing.T) {
 
 func TestALongerGraceReopensNothingAfterATakeover(t *testing.T) {
 	withGrace := func(grace time.Duration) call.Spec {
-		return call.Spec{Time: step(t, timing.Sources(1, timing.Grace(grace), false), timing.Immediate{}, acceptNone)}
+		return call.Spec{Time: step(t, timing.Sources(1, timing.Grace(grace)), timing.Immediate{}, acceptNone)}
 	}
 	p := newPartition(t, withGrace(time.Second), "in")
 	require.NoError(t, p.send(event("in", 10_000)))
@@ -322,7 +322,7 @@ func TestALongerGraceReopensNothingAfterATakeover(t *testing.T) {
 }
 
 func TestAnExpiryDropsStateOnlyAfterTheEventsThatNeedItHaveCommitted(t *testing.T) {
-	p := newPartition(t, call.Spec{Time: step(t, timing.Sources(1, timing.Grace(time.Second), false), timing.Expiring{Keep: time.Minute}, acceptAll)}, "in")
+	p := newPartition(t, call.Spec{Time: step(t, timing.Sources(1, timing.Grace(time.Second)), timing.Expiring{Keep: time.Minute}, acceptAll)}, "in")
 	require.NoError(t, p.send(event("in", 100_000)))
 	require.EqualValues(t, 100_000-61_000, p.last().InputTime, "the fold sees the cutoff at once")
 	require.Zero(t, p.clock)
@@ -396,7 +396,7 @@ func TestTheRestOfAPollThatAgesIntoABacklogIsOfferedAfterItsLinger(t *testing.T)
 func TestAReplayedEventArrivesAfterTheTimersThatHaveFired(t *testing.T) {
 	var p *partition
 	spec := call.Spec{
-		Time: step(t, timing.Sources(1, nil, false), timing.Immediate{}, acceptAll), MaxClockSkew: call.UncheckedSkew,
+		Time: step(t, timing.Sources(1, nil), timing.Immediate{}, acceptAll), MaxClockSkew: call.UncheckedSkew,
 		HasArrivalTime: true,
 		Timestamp:      func(*kgo.Record) (time.Time, any, error) { return p.now, nil, nil },
 	}

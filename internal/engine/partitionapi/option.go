@@ -30,6 +30,11 @@ func PastUntilOption(date time.Time) persistence.Option {
 	return option[extension.PastUntil]{persistence.Kafka(), sealed.New(extension.PastUntil(date))}
 }
 
+// SentUntilOption returns the option that sets extension.SentUntil.
+func SentUntilOption(millis extension.SentUntil) persistence.Option {
+	return option[extension.SentUntil]{persistence.Kafka(), sealed.New(millis)}
+}
+
 // TickObserverOption returns the option that sets extension.TickObserver.
 func TickObserverOption(observe extension.TickObserver) persistence.Option {
 	return option[extension.TickObserver]{persistence.Kafka(), sealed.New(observe)}

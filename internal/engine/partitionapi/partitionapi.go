@@ -119,6 +119,10 @@ type eventTime interface {
 	StreamTime(topic string) time.Time
 	// PastUntil returns extension.PastUntil, which is zero outside of tests.
 	PastUntil() time.Time
+	// SentUntil returns the value of extension.SentUntil, which is 0 outside of tests.
+	SentUntil() int64
+	// IsDrained reports whether fencectl repartition has locked added partitions of a job's step, so that it can drain the others.
+	IsDrained() bool
 }
 
 type member interface {

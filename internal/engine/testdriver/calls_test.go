@@ -143,7 +143,7 @@ func TestWaitingEventsKeepTheirTimes(t *testing.T) {
 			times := map[string]int64{"newest": 5000, "older": 4500, "behind": 1000}
 			decodings := counts{}
 			delaysAll := func(*kgo.Record, int64, int64) bool { return true }
-			policy, err := timing.Step(timing.Sources(1, timing.Grace(time.Second), false), timing.Sorted{}, 0, delaysAll)
+			policy, err := timing.Step(timing.Sources(1, timing.Grace(time.Second)), timing.Sorted{}, 0, delaysAll)
 			require.NoError(t, err)
 
 			spec := call.Spec{Time: policy}

@@ -101,7 +101,9 @@ func (d *driver) callFor(input int, event *kgo.Record, now time.Time) (link.Call
 		d.receiver.AnnounceEvent(input, event, now.Add(transformTimes.MaxClockSkew))
 		return link.Call{Time: times.EventTime, Now: d.clock.ObserveRekeyed(input, times.Rekeyed), Order: link.OrderOf(event).FromInput(input)}, nil
 	}
-	return link.Call{Time: times.EventTime, Now: d.clock.ObserveEvent(input, times.EventTime), Order: link.EventOrder(event.Topic, event.Partition, event.Offset)}, nil
+
+	inputTime := d.clock.ObserveUnlessFuture(input, times.EventTime, max(now.UnixMilli(), d.p.SentUntil()))
+	return link.Call{Time: times.EventTime, Now: inputTime, Order: link.EventOrder(event.Topic, event.Partition, event.Offset)}, nil
 }
 
 // announcements sets the stream times that the inputs have after tasks, and returns the watermark records to commit with them. No

@@ -112,6 +112,10 @@ type TickClock struct {
 // sets it, because a test's later events are ahead of the virtual clock. It is not in Settings, which a job replaces with its own.
 type PastUntil time.Time
 
+// SentUntil returns the highest timestamp that a test has sent, in Unix milliseconds. An event up to it moves event time, even if it is ahead
+// of the virtual clock. Unlike PastUntil, it changes neither the ticks nor which events are valid.
+type SentUntil func() int64
+
 // TickObserver receives the *persistence.Module when it starts a loop with ticks or deadlines. Package persistencetest sets it for every member,
 // so it is not in Settings either.
 type TickObserver func(module any)

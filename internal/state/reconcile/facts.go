@@ -33,7 +33,8 @@ type Facts struct {
 	// EndsWithoutRecord is set if the last offset of the snapshot log has been read, and holds no committed record.
 	EndsWithoutRecord bool
 
-	Growth Growth // zero for a job's step, and without state
+	Growth    Growth // zero for a job's step, and without state
+	IsDrained bool   // Growth.IsMoving for a job's step
 
 	InputFacts // the primary input
 	Secondary  []InputFacts

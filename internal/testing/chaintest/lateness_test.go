@@ -120,22 +120,6 @@ func TestSkewFromRecordLetsNoEventEndTheInput(t *testing.T) {
 	require.ErrorContains(t, err, "SkewFromRecord: requires Timestamp")
 }
 
-func TestASkewLimitAboveTheGracePeriodIsLoggedOnce(t *testing.T) {
-	for limit, level := range map[time.Duration]string{0: "level=INFO", time.Hour: "level=WARN", 10 * time.Second: ""} {
-		persistencetest.Bubble(t, 2, func(c *persistencetest.Cluster) {
-			spec := lateSpec()
-			spec.MaxClockSkew = limit
-			lines := lateStart(t, c, spec).log.Lines("is above the grace period")
-			if level == "" {
-				require.Empty(t, lines)
-				return
-			}
-			require.Len(t, lines, 1)
-			require.Contains(t, lines[0], level)
-		})
-	}
-}
-
 func TestLatenessNamesTheRecordThatMovedTheClockAndThenClears(t *testing.T) {
 	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
 		c.SetInputs("readings")

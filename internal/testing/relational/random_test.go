@@ -400,7 +400,9 @@ func (r *run) deleteAllRows() {
 func (r *run) passTime() {
 	r.producer.sendToAll(kgo.Record{Topic: changesTopic, Value: r.encode(row{}), Timestamp: time.Now()})
 	r.producer.sendToAll(kgo.Record{Topic: eventsTopic, Value: r.encode(row{}), Timestamp: time.Now()})
-	r.producer.sendToAll(kgo.Record{Topic: probesTopic, Value: r.encode(row{}), Timestamp: time.Now().Add(2 * time.Minute)})
+
+	time.Sleep(2 * time.Minute) // the probes have the present time, and a later one would be in the future
+	r.producer.sendToAll(kgo.Record{Topic: probesTopic, Value: r.encode(row{}), Timestamp: time.Now()})
 }
 
 // producer writes to topics of any partition count, with another partitioner than the job's.

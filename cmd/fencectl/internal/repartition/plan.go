@@ -34,7 +34,7 @@ type Plan struct {
 	// DrainUnsafe is set if old partitions have unprocessed records of keys whose state has yet to arrive there.
 	// Running the service would process them with empty state.
 	DrainUnsafe bool
-	// UsesTime is set for a loop or flow with timers, expiry, ticks or event time. It is not set for a job's step.
+	// UsesTime is set for a loop or flow with timers, expiry, ticks or event time. It is not set for a job's step, whose time stands still in a drain.
 	UsesTime bool
 	// DrainsMismatch is set if all Problems are mismatches, which the service can resolve during a drain.
 	DrainsMismatch bool
@@ -263,10 +263,6 @@ func (p *Plan) CanDrain() bool { return p.HasBacklog && !p.DrainUnsafe && !p.Dra
 
 // DrainMissesEvents reports whether a drain would fire timers or close windows without the events in the added partitions.
 func (p *Plan) DrainMissesEvents() bool { return p.UsesTime && p.hasAddedRecords() }
-
-// DrainMayMissEvents is DrainMissesEvents for a job's step. Every step has a stream time, so the commits do not show whether it matters.
-// Nor can the step continue with another input, so its drain is not refused.
-func (p *Plan) DrainMayMissEvents() bool { return p.isJobStep() && p.hasAddedRecords() }
 
 func (p *Plan) hasAddedRecords() bool {
 	return slices.ContainsFunc(p.partitions[p.From:], func(in inputPartition) bool { return in.end > 0 })

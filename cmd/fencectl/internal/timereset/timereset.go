@@ -309,7 +309,7 @@ func (p *partition) planMoves(state *stateIndex) moves {
 	}
 
 	for _, in := range p.inputs {
-		// With Source.Wait, an input can have events from the future although its time is right. Its later events are folded
+		// An input can have events from the future although its time is right. Its later events are folded
 		// already, so moving those from the future would let a wrong row replace its correction.
 		if !in.needsReset {
 			continue

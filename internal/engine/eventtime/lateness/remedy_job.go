@@ -20,8 +20,8 @@ func (s Settings) jobRemedy(c Cause, e Event) string {
 		return fmt.Sprintf("the step has already dropped a window that the event belongs to; to accept events that are this late, "+
 			"give its windows a grace period above %v; windows that were already dropped are not restored", e.Behind())
 	case ahead > max(wait, wording.ResetTolerance):
-		return fmt.Sprintf("event time is %v in the future, so current events stay late until the clock catches up; to recover sooner, %s; %s",
-			ahead, wording.ResetAdvice, s.SkewAdvice())
+		return fmt.Sprintf("event time is %v in the future, so current events stay late until the clock catches up; to recover sooner, %s",
+			ahead, wording.ResetAdvice)
 	case len(s.Wording.Sources) == 0: // the step reads links, so the setting to change is that of an earlier step's source
 		origins := s.Wording.Upstream[e.Topic]
 		return "the event was replayed, or was delayed for longer than its source waits, " +
@@ -31,7 +31,7 @@ func (s Settings) jobRemedy(c Cause, e Event) string {
 		return fmt.Sprintf("the event is within Source.%s of {source}, but its time had closed before that was raised to %v; "+
 			"no action is needed, because this stops as event time advances", source.Setting(), wait)
 	case c == ClockAhead:
-		return "a record of {source} had a time in the future; " + s.SkewAdvice()
+		return "a record of {source} had a time in the future; " + s.skewAdvice()
 	case c == IdleTimeout:
 		return "the time of {source} follows the wall clock while the source is idle, and no setting takes it back, " +
 			"so such events stay late; to count them in their windows, run the job under a new name; for later events, " +
@@ -63,32 +63,11 @@ func (s Settings) waitAdvice(e Event) string {
 	return advice
 }
 
-const correctClocks = "correct the producers' clocks"
-
-// SkewAdvice says how to protect a job from a producer with a fast clock, as a text for wording.Job.FlowOrJob.
-func (s Settings) SkewAdvice() string {
-	if s.Wording == nil || len(s.Wording.Sources) == 0 {
-		return correctClocks
-	}
-
-	switch source := s.Wording.SharedSettings(); {
-	case source.DefaultWait > 0: // under the default wait, an event from the future moves the time
-		return correctClocks + ", and set Source.Wait of {source}, so that an event from the future closes nothing"
-	case s.Wording.HasSourceTime:
-		return s.rejectionAdvice(source) + "; Source.Time is compared with the record's timestamp, " +
-			"so if the fast clock also sets that timestamp, the topic needs message.timestamp.type=LogAppendTime"
-	case source.Wait > 0: // MaxClockSkew would compare with the member's clock, as Wait does already
-		return correctClocks + ", because once a record's time has passed, " +
-			"the job cannot tell that the time was in the future when the record was written"
-	default:
-		return s.rejectionAdvice(source)
-	}
-}
-
-// rejectionAdvice names the settings that a source still needs to reject the events which are ahead by more than its wait.
-func (s Settings) rejectionAdvice(source wording.SourceSettings) string {
-	limitApplies := s.Wording.HasSourceTime || s.SkewFromClock // otherwise a timestamp is compared with itself
-	if limitApplies && s.MaxClockSkew <= source.Wait+source.Grace {
+// skewAdvice says how to protect a job from a fast clock, whose events move the time if they are read after their time has passed.
+func (s Settings) skewAdvice() string {
+	const correctClocks = "correct the producers' clocks"
+	source := s.Wording.SharedSettings()
+	if len(s.Wording.Sources) == 0 || !s.Wording.HasSourceTime || s.MaxClockSkew <= source.Wait+source.Grace {
 		return correctClocks
 	}
 
@@ -96,5 +75,5 @@ func (s Settings) rejectionAdvice(source wording.SourceSettings) string {
 	if !s.Wording.DeadLetters {
 		missing = "Config.DeadLetters, and " + missing
 	}
-	return "to reject events from a fast clock, set " + missing
+	return correctClocks + "; to reject events that are ahead of their records' timestamps, set " + missing
 }

@@ -8,8 +8,7 @@ type GraceOrWait interface{ applyTo(*Input) }
 // Grace makes each event late that is further behind its input, unless the step accepts it as delayed. The step's timers wait as long.
 type Grace time.Duration
 
-// Wait keeps the clock of the calls and the time of the links behind that of the inputs. No stored timer depends on it. An event that
-// is ahead of the member's clock does not move its input's time.
+// Wait keeps the clock of the calls and the time of the links behind that of the inputs. No stored timer depends on it.
 type Wait struct {
 	Period time.Duration
 
@@ -30,7 +29,6 @@ func (g Grace) applyTo(in *Input) { in.grace = time.Duration(g) }
 func (w Wait) applyTo(in *Input) {
 	in.wait = w.Period
 	in.filtersJumps = w.FiltersJumps
-	in.ignoresFuture = true
 }
 
 func (w DefaultWait) applyTo(in *Input) {
@@ -48,18 +46,15 @@ type Input struct {
 	isDefaultWait   bool
 	endsOnWallClock bool
 	onlyLinks       []string
-
-	ignoresFuture bool
-	filtersJumps  bool
+	filtersJumps    bool
 }
 
 // Links is the input of a step that reads other steps. It has no grace period or wait, because the time of a link includes that of its sources.
 func Links() Input { return Input{} }
 
-// Sources is the input of a step that reads a number of the user's topics. graceOrWait may be nil. ignoresFuture keeps an event that is
-// ahead of the member's clock from moving its input's time, also without a Wait.
-func Sources(count int, graceOrWait GraceOrWait, ignoresFuture bool) Input {
-	in := Input{isOneSource: count == 1, ignoresFuture: ignoresFuture}
+// Sources is the input of a step that reads a number of the user's topics. graceOrWait may be nil.
+func Sources(count int, graceOrWait GraceOrWait) Input {
+	in := Input{isOneSource: count == 1}
 	if graceOrWait != nil {
 		graceOrWait.applyTo(&in)
 	}
@@ -67,8 +62,8 @@ func Sources(count int, graceOrWait GraceOrWait, ignoresFuture bool) Input {
 }
 
 // OneSourceDelayingLinks is Sources for one topic whose wait applies only to some links. The calls and the other links follow the topic at once.
-func OneSourceDelayingLinks(links []string, wait DefaultWait, ignoresFuture bool) Input {
-	in := Sources(1, wait, ignoresFuture)
+func OneSourceDelayingLinks(links []string, wait DefaultWait) Input {
+	in := Sources(1, wait)
 	in.onlyLinks = append([]string{}, links...) // never nil
 	return in
 }

@@ -29,6 +29,9 @@ type Sorted struct {
 	// Draining folds new events at once. Those that an earlier version of the step has stored still wait for their time.
 	Draining bool
 
+	// MayFollowLog says that no later step needs the results in time order; see Policy.FollowsLog.
+	MayFollowLog bool
+
 	KeepsClosedState bool // as in Immediate
 }
 
@@ -56,6 +59,7 @@ func (StoresDelayed) applyTo(p *Policy) error {
 func (m Sorted) applyTo(p *Policy) error {
 	p.inOrder = true
 	p.isDraining = m.Draining
+	p.followsLog = m.MayFollowLog && p.IsPresorted() && !p.DelaysCalls()
 	p.keepsClosedState = m.KeepsClosedState
 
 	// More events of a time can come until the watermark has passed it by the grace period. In one source without a grace period they need

@@ -33,6 +33,7 @@ type Policy struct {
 
 	inOrder          bool
 	isDraining       bool
+	followsLog       bool
 	storesDelayed    bool
 	keepsClosedState bool
 	hasOnlyRows      bool
@@ -114,8 +115,8 @@ func (p *Policy) Wait() time.Duration { return p.wait }
 // EndsOnWallClock reports whether the wait also ends without further events.
 func (p *Policy) EndsOnWallClock() bool { return p.endsOnWallClock }
 
-// IgnoresFuture reports whether an event that is ahead of the member's clock leaves its input's time unchanged.
-func (p *Policy) IgnoresFuture() bool { return p.ignoresFuture }
+// FollowsLog reports whether a Sorted step folds its events in the order of their offsets, whatever their times are.
+func (p *Policy) FollowsLog() bool { return p.followsLog }
 
 func (p *Policy) FiltersJumps() bool { return p.filtersJumps }
 

@@ -14,7 +14,7 @@ func TestAModeThatDoesNotSuitItsStepIsRefused(t *testing.T) {
 		mode      Mode
 		linkDelay time.Duration
 	}{
-		"holding one log":            {Sources(1, Wait{Period: time.Second}, false), StoresDelayed{}, 0},
+		"holding one log":            {Sources(1, Wait{Period: time.Second}), StoresDelayed{}, 0},
 		"expiring at once":           {Links(), Expiring{}, 0},
 		"expiring with a link delay": {Links(), Expiring{Keep: time.Hour}, time.Second},
 	} {
@@ -24,7 +24,7 @@ func TestAModeThatDoesNotSuitItsStepIsRefused(t *testing.T) {
 }
 
 func TestALongExpiryDoesNotOverflow(t *testing.T) {
-	p, err := Step(Sources(1, Grace(time.Hour), false), Expiring{Keep: math.MaxInt64 - 1}, 0, nil)
+	p, err := Step(Sources(1, Grace(time.Hour)), Expiring{Keep: math.MaxInt64 - 1}, 0, nil)
 	require.NoError(t, err)
 	require.EqualValues(t, math.MaxInt64, p.Expiry())
 }

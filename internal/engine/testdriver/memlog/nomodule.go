@@ -80,6 +80,8 @@ func (noModule) ReportWaits(func() stall.Flow)                       {}
 func (noModule) ReportEventTime(func() *persistence.EventTimeHealth) {}
 func (noModule) ReportTimerWait(string)                              {}
 func (noModule) ReportBacklog(ownerctx.Backlog)                      {}
+func (noModule) SentUntil() int64                                    { return 0 }
+func (noModule) IsDrained() bool                                     { return false }
 func (noModule) PastUntil() time.Time                                { return time.Time{} }
 func (noModule) HandlerAllowance() time.Duration                     { return 0 }
 func (noModule) Failing() *failing.Tracker                           { return nil }

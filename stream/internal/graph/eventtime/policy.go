@@ -51,7 +51,8 @@ func chooseMode(s *graph.Step, needs Needs, layout definition.Step) timing.Mode 
 	case layout.InOrder:
 		// The layout stays in order after the user has added AnyOrder. A join goes on sorting, because its
 		// order is not the user's choice.
-		return timing.Sorted{Draining: !s.InOrder && s.Kind != definition.KindJoin, KeepsClosedState: needs.KeepsClosedState}
+		isDraining := !s.InOrder && s.Kind != definition.KindJoin
+		return timing.Sorted{Draining: isDraining, MayFollowLog: !s.HasStableTieOrder, KeepsClosedState: needs.KeepsClosedState}
 	case needs.DependsOnOrder && storesDelayed(s, layout): // only delayed events wait, so that replays agree on them
 		return timing.StoresDelayed{}
 	case s.Kind == definition.KindSource: // it has no timers, and its link delay already holds the time back by the grace period

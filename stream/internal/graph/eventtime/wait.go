@@ -65,10 +65,7 @@ func chooseInputWait(s *graph.Step) timing.Input {
 		return timing.Links()
 	}
 
-	ignoresFutureTimes := hidesPartitionsFromUpdatingWindows(s)
-	waitingFor := func(delay timing.GraceOrWait) timing.Input {
-		return timing.Sources(len(s.Inputs), delay, ignoresFutureTimes)
-	}
+	waitingFor := func(delay timing.GraceOrWait) timing.Input { return timing.Sources(len(s.Inputs), delay) }
 	noWait := waitingFor(nil)
 	switch {
 	case s.Source.HasArrivalTime: // no event is out of order
@@ -99,28 +96,9 @@ func chooseInputWait(s *graph.Step) timing.Input {
 	case len(waitingLinks) == 0:
 		return noWait
 	case keepsLogOrder: // the step folds at once, and only the time of those links waits
-		return timing.OneSourceDelayingLinks(waitingLinks, defaultWait, ignoresFutureTimes)
+		return timing.OneSourceDelayingLinks(waitingLinks, defaultWait)
 	}
 	return waitingFor(defaultWait)
-}
-
-// hidesPartitionsFromUpdatingWindows reports whether the time of s reaches updating windows through a step
-// that announces only the lowest time of several partitions. The windows then cannot see that one partition's
-// time is in the future, and that this partition no longer holds them open.
-func hidesPartitionsFromUpdatingWindows(s *graph.Step) bool {
-	leadsToWindows := make(map[*graph.Step]bool)
-	isHidden := make(map[*graph.Step]bool)
-	// Receivers come after their senders, so one pass backward is enough. A sender is hidden if a step lies
-	// between it and the windows.
-	for _, later := range slices.Backward(s.Job.Steps) {
-		for _, sender := range later.Senders {
-			if !sender.EmitsRows {
-				leadsToWindows[sender] = leadsToWindows[sender] || leadsToWindows[later] || later.HasUpdatingWindows()
-				isHidden[sender] = isHidden[sender] || leadsToWindows[later]
-			}
-		}
-	}
-	return isHidden[s] || (leadsToWindows[s] && len(s.Inputs) > 1) // with several sources, s itself announces only their lowest time
 }
 
 // LeadsToTimers reports whether the step is a fold with timers, or passes its time on to one.

@@ -126,7 +126,7 @@ func foldRecord(ctx context.Context, s *graph.Step, k *call.Key, record *kgo.Rec
 // canBeReset reports whether a time is so far in the future that fencectl reset-time would take it back.
 //
 // The log cannot tell, because an event from the future followed by punctual events looks like a punctual event followed by delayed
-// events. So a later run over the same log can decide differently. Source.Wait avoids that, because it keeps the time out of the future.
+// events. So a later run over the same log can decide differently.
 func canBeReset(ctx context.Context, s *graph.Step, k *call.Key, at int64) bool {
 	isTestDriver := ownerctx.Handle[persistence.Partition](ctx) == nil
 	if s.Job.Config.Bounded || isTestDriver { // neither has a reset, and their results must not depend on the wall clock

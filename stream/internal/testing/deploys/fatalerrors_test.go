@@ -74,8 +74,8 @@ func TestAnInvalidEventTimeStopsTheJobOrBecomesADeadLetter(t *testing.T) {
 	}
 }
 
-// The runbook for resetting event time states this limit of MaxClockSkew, and the remedy.
-func TestWaitButNotMaxClockSkewCoversAClockThatSetsBothTimes(t *testing.T) {
+// MaxClockSkew compares the two times with each other, so it accepts the event.
+func TestAClockThatSetsBothTimesMakesNoEventLate(t *testing.T) {
 	tier.Long(t)
 	for name, wait := range map[string]time.Duration{"default": 0, "Wait": time.Second} {
 		runWithEachKeying(t, name, func(s *streamtest.Cluster, keyed streamtest.KeyFunc) {
@@ -85,11 +85,7 @@ func TestWaitButNotMaxClockSkewCoversAClockThatSetsBothTimes(t *testing.T) {
 			s.Send("visits", 0, 3, "b")
 			s.StartJob(minuteCountJob(stream.Config{DeadLetters: true}, source, keyed)).AwaitReady()
 
-			if wait == 0 {
-				s.AwaitRecords("j.late", 2)
-			} else {
-				s.Expect("a 1")
-			}
+			s.Expect("a 1")
 			require.Empty(s, s.Read("j.dead-letters", 0))
 		})
 	}

@@ -145,6 +145,7 @@ func TestAWaitingEventThatADeployCannotReadStopsTheJob(t *testing.T) {
 				time.Sleep(c.runsFor)
 				m.Stop()
 
+				time.Sleep(time.Minute) // so that neither event is in the future
 				s.Send("visits", 0, 60, "later")
 				s.Send("visits", 0, 61, "later")
 				require.ErrorContains(s, s.StartJob(job(c.wrong)).Wait(), errRefusedWord.Error())

@@ -83,32 +83,27 @@ func TestAdviceForAQuietPartition(t *testing.T) {
 	})
 }
 
+// The event of the fast clock is read after its time has passed, so only its record's timestamp shows that the time is wrong.
 func TestAdviceForAFastClock(t *testing.T) {
 	tier.Long(t)
-	for advice, hasTime := range map[string]bool{
-		"set Config.DeadLetters, and Source.MaxClockSkew of visits to at most a positive Source.Grace": false,
-		"message.timestamp.type=LogAppendTime":                                                         true,
-	} {
+	minutes := map[string]int{"fast": 1, "a": 0, "b": 2}
+	for _, isFollowed := range []bool{false, true} {
 		streamtest.Run(t, 1, func(s *streamtest.Cluster) {
-			source := stream.Source[string]{Grace: time.Second}
-			minutes := map[string]int{"fast": 90, "a": 0, "b": 2}
-			if hasTime {
-				source.Time = func(e stream.Event[string]) (time.Time, error) {
-					return s.Epoch.Add(time.Duration(minutes[e.Value]) * time.Minute), nil
-				}
+			source := stream.Source[string]{Grace: time.Second, Time: func(e stream.Event[string]) (time.Time, error) {
+				return s.Epoch.Add(time.Duration(minutes[e.Value]) * time.Minute), nil
+			}}
+			s.Send("visits", 0, 0, "fast", "a")
+			s.Send("visits", 0, 2, "b")
+			if !isFollowed {
+				j := stream.NewJob("j", stream.Config{})
+				streamtest.WriteWindowCounts(stream.Count("count", stream.ByRecordKey(stream.From(j, "visits", source)), window.Tumbling(time.Minute, 0)))
+				s.StartJob(j)
+				awaitAdvice(s, "set Config.DeadLetters, and Source.MaxClockSkew of visits to at most a positive Source.Grace")
+				return
 			}
-			m := s.StartJob(twoCounts(stream.Config{}, source)).AwaitReady()
-			awaitAdvice(s, advice)
-			m.Stop()
+
 			source.MaxClockSkew = source.Grace
-			s.StartJob(twoCounts(stream.Config{DeadLetters: true}, source)).AwaitReady()
-			for _, key := range []string{"fast", "a", "b"} {
-				stamp := minutes[key]
-				if hasTime {
-					stamp = 60 // the present, as with LogAppendTime, which the fake brokers do not apply
-				}
-				s.Send("visits", 0, stamp, key)
-			}
+			s.StartJob(twoCounts(stream.Config{DeadLetters: true}, source))
 			s.Expect("a 1")
 			awaitAdvice(s, "or raise Source.MaxClockSkew")
 		})

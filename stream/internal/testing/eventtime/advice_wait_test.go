@@ -98,19 +98,12 @@ func TestAdviceForAClosedSessionCoversTheWholeDelay(t *testing.T) {
 }
 
 func TestAdviceForARecordFromTheFuture(t *testing.T) {
-	run := func(s *streamtest.Cluster, wait time.Duration) {
-		s.StartJob(twoCounts(stream.Config{}, stream.Source[string]{Wait: wait})).AwaitReady()
+	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+		s.StartJob(twoCounts(stream.Config{}, streamtest.NoSettings)).AwaitReady()
 		s.Send("visits", 0, 120, "fast")
 		s.Send("visits", 0, 0, "a")
 		s.Send("visits", 0, 2, "b")
 		awaitAdvice(s, "accepted an event from the future")
-	}
-	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
-		run(s, 0)
-		require.Regexp(s, "from the future.*reset-time.*set Source.Wait of visits", s.Logged())
-	})
-	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
-		run(s, time.Second)
 		s.Expect("a 1")
 		require.NotRegexp(s, "reset-time|events late|set Source.Wait", s.Logged())
 	})

@@ -128,7 +128,7 @@ func TestTheFirstOpenSlidingWindowOfADelayedEventHasAResult(t *testing.T) {
 }
 
 // sendBehindTheFuture sends an event that is ahead of the wall clock, and then a punctual event. The time of a source can follow the
-// first event only without Source.Wait.
+// first event only with streamtest.FollowsFuture.
 func sendBehindTheFuture(s *streamtest.Cluster, ahead time.Duration) {
 	s.ProduceAll(&kgo.Record{Topic: "visits", Key: []byte("x"), Value: []byte(`"x"`), Timestamp: time.Now().Add(ahead)},
 		&kgo.Record{Topic: "visits", Key: []byte("a"), Value: []byte(`"a"`), Timestamp: time.Now()})
@@ -147,7 +147,7 @@ func TestAnEventCountsInSlidingWindowsBehindATimeThatCannotBeReset(t *testing.T)
 			streamtest.DirectAndLinked(t, func(t *testing.T, keyed streamtest.KeyFunc) {
 				streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 					sendBehindTheFuture(s, c.ahead)
-					s.StartJob(slidingJob(c.config, streamtest.NoSettings, keyed, lastTenMinutes))
+					s.StartJob(slidingJob(c.config, streamtest.NoSettings, keyed, lastTenMinutes), streamtest.FollowsFuture)
 					s.Await("the late topic", func() bool { return s.PartitionCounts()["j.late"] > 0 })
 
 					late := s.AwaitRecords("j.late", 3)
@@ -171,7 +171,7 @@ func TestAnEventBehindATimeThatCanBeResetStaysReplayable(t *testing.T) {
 			streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 				began := time.Now()
 				sendBehindTheFuture(s, ahead)
-				s.StartJob(slidingJob(stream.Config{}, streamtest.NoSettings, c.keyed, lastTenMinutes))
+				s.StartJob(slidingJob(stream.Config{}, streamtest.NoSettings, c.keyed, lastTenMinutes), streamtest.FollowsFuture)
 				s.Await("the late topic", func() bool { return s.PartitionCounts()["j.late"] > 0 })
 				s.AwaitQuietTopic("j.late")
 				require.Less(s, time.Since(began), ahead-time.Minute)

@@ -248,7 +248,7 @@ func describeTime(t *testing.T, s *graph.Step, spec call.Spec) string {
 	add(spec.Time.Wait() > 0, "wait=%v", spec.Time.Wait())
 	add(spec.Time.EndsOnWallClock(), "ends-on-wall-clock")
 	add(spec.Time.OnlyDelayedLinks() != nil, "only-links=%d", len(spec.Time.OnlyDelayedLinks()))
-	add(spec.Time.IgnoresFuture(), "ignores-future")
+	add(spec.Time.FollowsLog(), "follows-log")
 	add(spec.Time.FiltersJumps(), "doubts-jumps")
 
 	add(spec.Time.TimerDelay() != 0, "timer-delay=%d", spec.Time.TimerDelay())

@@ -271,27 +271,65 @@ func TestAWindowDoesNotWaitForTheRangeOfAnInnerJoin(t *testing.T) {
 	}
 }
 
-func TestATimestampInTheFutureClosesWindowsUnlessWaitIsSet(t *testing.T) {
-	tier.Long(t)
-	streamtest.DirectAndLinked(t, func(t *testing.T, keyed streamtest.KeyFunc) {
-		const script = "a1 f7000 a2 a70" // the wall clock is at 3600
-		streamtest.Run(t, 1, func(s *streamtest.Cluster) {
-			visit(s, script)
-			s.StartJob(visitsByMinute(streamtest.NoSettings, keyed))
-			s.Expect("a 0-60 1")
-		})
-		streamtest.Run(t, 1, func(s *streamtest.Cluster) {
-			visit(s, script)
-			m := s.StartJob(visitsByMinute(streamtest.ShortWait, keyed))
-			s.Expect("a 0-60 2")
-			m.Stop()
+func TestATimestampInTheFutureClosesNoWindow(t *testing.T) {
+	settings := map[string]stream.Source[string]{"default": streamtest.NoSettings, "Wait": streamtest.ShortWait, "Grace": {Grace: time.Second}}
+	for name, source := range settings {
+		t.Run(name, func(t *testing.T) {
+			if name != "default" {
+				tier.Long(t)
+			}
+			streamtest.DirectAndLinked(t, func(t *testing.T, keyed streamtest.KeyFunc) {
+				streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+					visit(s, "a1 f7000 a2 a70") // the wall clock is at 3600
+					m := s.StartJob(visitsByMinute(source, keyed))
+					s.Expect("a 0-60 2")
+					m.Stop()
 
-			time.Sleep(2 * time.Hour) // the wall clock passes the timestamp of f7000
-			visit(s, "a71 z7100")
-			s.StartJob(visitsByMinute(streamtest.ShortWait, keyed))
-			s.Expect("a 0-60 2", "a 60-120 2", "f 3360-3420 1")
-			require.Empty(s, s.Read("j.late", 0))
+					time.Sleep(2 * time.Hour) // the wall clock passes the timestamp of f7000
+					visit(s, "a71 z7100")
+					s.StartJob(visitsByMinute(source, keyed))
+					s.Expect("a 0-60 2", "a 60-120 2", "f 3360-3420 1")
+					require.Empty(s, s.Read("j.late", 0))
+				})
+			})
 		})
+	}
+}
+
+// visitAhead writes a visit of the key "k" from a clock that is fast by the given duration.
+func visitAhead(s *streamtest.Cluster, value string, lead time.Duration) {
+	s.ProduceAll(&kgo.Record{Topic: "visits", Key: []byte("k"), Value: []byte(`"` + value + `"`), Timestamp: time.Now().Add(lead)})
+}
+
+// concatenations emits the values of each record key so far.
+func concatenations(timer func(*stream.Key[string, string, string], string) error) *stream.Job {
+	j := stream.NewJob("j", stream.Config{})
+	stream.Fold("fold", stream.ByRecordKey(stream.From(j, "visits", streamtest.NoSettings)), func(k *stream.Key[string, string, string], e stream.Event[string]) error {
+		k.State += e.Value
+		k.Emit(k.State)
+		return nil
+	}, timer).To("out", nil, nil)
+	return j
+}
+
+func TestAFoldInLogOrderTakesAnEventFromTheFutureImmediately(t *testing.T) {
+	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+		visitAhead(s, "a", 0)
+		visitAhead(s, "b", 30*time.Minute)
+		visitAhead(s, "c", 0)
+		visitAhead(s, "d", 30*time.Minute)
+		s.StartJob(concatenations(nil))
+		s.Expect("a", "ab", "abc", "abcd")
+	})
+}
+
+func TestTheDefaultWaitEndsForAnEventFromASlightlyFastClock(t *testing.T) {
+	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+		s.StartJob(concatenations(func(*stream.Key[string, string, string], string) error { return nil })).AwaitReady()
+		visitAhead(s, "c", 30*time.Minute)
+		visitAhead(s, "b", 20*time.Second)
+		visitAhead(s, "a", 0)
+		s.Expect("a", "ab")
 	})
 }
 
@@ -527,7 +565,11 @@ func TestAReplayReopensNoWindow(t *testing.T) {
 				visit := func(key string, at time.Time) {
 					s.ProduceAll(&kgo.Record{Topic: "visits", Key: []byte(key), Value: []byte(`"` + key + `"`), Timestamp: at})
 				}
-				m := s.StartJob(slowWordsJob(c.before, time.Second)).AwaitReady()
+				var firstOwner persistence.Option
+				if c.ahead > 0 {
+					firstOwner = streamtest.FollowsFuture
+				}
+				m := s.StartJob(slowWordsJob(c.before, time.Second), firstOwner).AwaitReady()
 				time.Sleep(time.Until(time.Now().Add(time.Minute).Truncate(time.Minute).Add(15 * time.Second)))
 				inWindow := time.Now()
 				visit("a", inWindow)

@@ -6,6 +6,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence/internal/base/sealed"
+	"github.com/kafkafence/persistence/internal/engine/partitionapi"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/internal/member"
 )
@@ -53,3 +55,6 @@ func OwnedPartitions(m *Member, step string) (ids []int32) {
 	}
 	return ids
 }
+
+// FollowsFuture lets any event move a member's time, as if the member's own clock were as far ahead.
+var FollowsFuture = partitionapi.SentUntilOption(func() int64 { return format.EndOfTime })

@@ -304,7 +304,7 @@ func TestAnEventFromTheFutureDropsNoUpdatingWindow(t *testing.T) {
 	})
 }
 
-// The lookup announces only the time of the slower partition, so the count cannot see that the other one is in the future.
+// The lookup announces only the time of the slower partition, so the count could not see that the other one is in the future.
 func TestAnEventFromTheFutureDropsNoUpdatingWindowBehindALookup(t *testing.T) {
 	tier.Long(t)
 	streamtest.Run(t, 2, func(s *streamtest.Cluster) {
