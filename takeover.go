@@ -538,6 +538,19 @@ func newDuplicateCheck(p *Partition) consumer.Backlogs {
 		})
 	}
 
+	hasExpired := func(topic string, offset int64) (expired bool) {
+		_ = hooks.Retry(context.Background(), "looking up the start of an input", func(ctx context.Context) error {
+			log, err := wire.ReadBounds(ctx, wire.NewLister(p.m.reader), topic, p.id)
+			if err != nil || offset >= log.Start {
+				return err
+			}
+			settings, err := wire.SettingsOf(ctx, p.m.reader, topic)
+			expired = err == nil && settings["cleanup.policy"] == "delete"
+			return nil // the ACLs may hide the settings
+		})
+		return expired
+	}
+
 	// The commits keep only the backlog of a rebuild, and fencectl redrive needs it if the original fails again.
 	keepBacklogs := func(skipping format.Backlog) {
 		for i, in := range p.inputs.All {
@@ -546,7 +559,7 @@ func newDuplicateCheck(p *Partition) consumer.Backlogs {
 			}
 		}
 	}
-	return consumer.Backlogs{ByTopic: byTopic, Read: read, OnSkip: keepBacklogs}
+	return consumer.Backlogs{ByTopic: byTopic, Read: read, HasExpired: hasExpired, OnSkip: keepBacklogs}
 }
 
 // newBacklog returns the backlog of an input that does not continue from a commit of this library. If this reading retries the

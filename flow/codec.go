@@ -14,7 +14,7 @@ type Codec[S any] = persistence.Codec[S]
 type Upgrade func(data []byte) ([]byte, error)
 
 // JSON returns a codec that writes the JSON of encoding/json, in the given schema version. It decodes names without regard
-// to letter case, "_" and "-", and prefers the exact name.
+// to letter case, "_" and "-", and prefers the exact name. Only a leading "_" counts, so "_id" needs a tag.
 //
 // A state comes back as it was, or is refused. [New] rejects a type with an unexported field; export the field, or tag it
 // `json:"-"` if it is a cache. Encoding fails for a value that JSON would change, such as an int in an interface or a
@@ -33,7 +33,8 @@ type Upgrade func(data []byte) ([]byte, error)
 //
 // A member refuses a partition (see [persistence.StageRefused]) if its type lacks a field of the last owner's type, and a stored
 // value has that field set, unless the version and its upgrade allow for that. The check does not see inside a type that has
-// its own UnmarshalJSON, and needs the metadata of the group's last commit.
+// its own UnmarshalJSON, and needs the metadata of the group's last commit. Beyond 250 fields in all of a service's types, any
+// change of a type needs an upgrade if a value still has a removed field; that upgrade may return its input.
 func JSON[S any](version int, upgrades ...Upgrade) Codec[S] {
 	return codecs.JSON[S](version, internalUpgrades(upgrades)...)
 }

@@ -35,6 +35,9 @@ func TestNewRejectsAStateWithAnUnexportedField(t *testing.T) {
 		return nil
 	}})
 	require.ErrorContains(t, err, "State.cents is unexported")
+
+	_, err = flow.JSON[customer](1).Encode(customer{})
+	require.ErrorContains(t, err, "State.cents is unexported")
 }
 
 func TestAStateThatARestartWouldChangeIsRefusedBeforeItsOutput(t *testing.T) {

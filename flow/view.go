@@ -180,7 +180,8 @@ func (v *View[S]) Sync(ctx context.Context) error { return v.view.Sync(ctx) }
 // Get returns a key's state and whether the key exists. The state is shared and must not be modified.
 //
 // Get blocks until [View.Run] has finished the initial load, so the view's codec must not call it. After that it only reads
-// memory. If Run returns before the load has finished, Get sees only the rows loaded so far; [View.Ready] then fails.
+// memory. If Run returns before the load has finished, Get panics with [ErrViewUnavailable], which fails a fold without
+// a dead letter. Elsewhere, call [View.Ready] first.
 func (v *View[S]) Get(key string) (state S, ok bool) {
 	p, ok := v.view.Get(key)
 	return codecs.Value[S](p), ok
@@ -308,7 +309,7 @@ func (v *StoredView[S]) readEntries(ctx context.Context, key string, q entries.Q
 	return v.view.Entries(ctx, key, q)
 }
 
-// ErrViewUnavailable matches the errors returned by reads of a [StoredView], or of the entries of a [View] that has
+// ErrViewUnavailable matches the errors returned by reads of a [StoredView], or of a [View] that has
 // not loaded. If a fold, timer, tick or transform returns this error, [Retry] applies as usual. If the error
 // persists, Run stops instead of writing a dead letter.
 var ErrViewUnavailable = usercode.ErrViewUnavailable

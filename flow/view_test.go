@@ -20,6 +20,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
@@ -550,11 +551,14 @@ func TestUndecodableMayReadAViewDuringItsFirstLoad(t *testing.T) {
 	})
 }
 
-func TestGetReturnsIfTheFirstLoadOfAViewFails(t *testing.T) {
+func TestGetPanicsIfTheFirstLoadOfAViewFails(t *testing.T) {
 	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
 		v, stop := startView(t, c, flow.ViewConfig[int]{Topic: "nothing", Codec: flow.JSON[int](1)})
-		_, exists := v.Get("ann")
-		require.False(t, exists)
+		err := usercode.Guard(func() error {
+			v.Get("ann")
+			return nil
+		})
+		require.ErrorIs(t, err, flow.ErrViewUnavailable)
 		require.Error(t, stop())
 	})
 }

@@ -265,7 +265,11 @@ func TestAKeyWithAnUnknownFieldIsAWrongSetup(t *testing.T) {
 	reg, key := registry.ForTests(), registry.Subject("a-key")
 	t.Run("JSON", func(t *testing.T) {
 		require.ErrorIs(t, errorOf(registry.JSON[Order](reg, key).Decode(frame(0, `{"item":"tea","shop":1}`), 1)), registry.ErrSetup)
-		require.NoError(t, errorOf(registry.JSON[struct{ ShopID int }](reg, key).Decode(frame(0, `{"shop_id":1}`), 1)))
+		shopKey := registry.JSON[struct{ ShopID int }](reg, key)
+		require.NoError(t, errorOf(shopKey.Decode(frame(0, `{"shop_id":1}`), 1)))
+		for _, document := range []string{`{"shop_id":1,"shopId":2}`, `{"_shop_id":1}`} {
+			require.ErrorContains(t, errorOf(shopKey.Decode(frame(0, document), 1)), "different keys could become one")
+		}
 	})
 	t.Run("nested Protobuf", func(t *testing.T) {
 		codec := protobuf.Codec[*descriptorpb.FileDescriptorSet](reg, key)

@@ -441,7 +441,7 @@ func TestAViewReportsKeysWithOtherSchemaIDs(t *testing.T) {
 
 func TestAMisreadOfFramedJSONIsReported(t *testing.T) {
 	type payment struct{ AmountCents int64 }
-	for document, want := range map[string]int{`{"amountCents":5}`: 0, `{"amount_cents":5}`: 2} {
+	for document, want := range map[string]int{`{"amount_cents":5}`: 0, `{"total":5}`: 2} {
 		job := stream.NewJob("j", stream.Config{})
 		codec := registry.JSON[payment](registry.ForTests())
 		events := stream.ByRecordKey(stream.From(job, "events", stream.Source[payment]{Codec: codec}))
@@ -453,7 +453,7 @@ func TestAMisreadOfFramedJSONIsReported(t *testing.T) {
 		}
 		require.Len(t, d.Misreads(), want)
 		for _, misread := range d.Misreads() {
-			require.Contains(t, misread.Problem, "`json:\"amount_cents\"`")
+			require.Contains(t, misread.Problem, "`json:\"total\"`")
 		}
 	}
 }

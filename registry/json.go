@@ -1,8 +1,6 @@
 package registry
 
 import (
-	"encoding/json"
-	jsonv2 "encoding/json/v2"
 	"errors"
 	"fmt"
 	"reflect"
@@ -119,10 +117,7 @@ func (f jsonFormat) Decode(payload []byte, isKey bool) (any, error) {
 		return value, err
 	}
 
-	// The names must match as they have above, without regard to case, "_" and "-".
-	err = jsonv2.Unmarshal(payload, reflect.New(f.goType).Interface(),
-		json.DefaultOptionsV1(), json.MatchCaseSensitiveDelimiter(false), jsonv2.RejectUnknownMembers(true))
-	if err != nil {
+	if err := f.json.CheckMembers(payload); err != nil {
 		return nil, serde.Setupf("the key has more than a %v, so different keys could become one: %w; add it to the type", f.goType, err)
 	}
 	return value, nil

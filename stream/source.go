@@ -62,8 +62,8 @@ type Source[T any] struct {
 	// effect at its own time.
 	//
 	// A record that was dated in the future no longer looks wrong if the job reads it later, from a backlog.
-	// With IdleTimeout, the job therefore distrusts a record that is more than Wait ahead of its partition. The
-	// record advances the partition's time only once the backlog has been processed, or if no other record
+	// If both Wait and IdleTimeout are set, the job therefore distrusts a record that is more than Wait ahead of its
+	// partition. The record advances the partition's time only once the backlog has been processed, or if no other record
 	// advances the time for a whole Wait. This protection fails if wrongly dated records span a whole Wait with
 	// no correctly dated record among them.
 	Wait time.Duration

@@ -29,7 +29,7 @@ a new or rebuilt service skips the copy if it reads the original. If the origina
 fails again, its new dead letter is replayed. The service cannot verify the original, and
 so processes both records and logs a warning, if:
   - the dead letter had no original offset, or the copy is in another partition;
-  - the input is a mirror with other offsets;
+  - the input is a mirror with other offsets, or compaction has removed the original;
   - the service is a sink, or a loop whose offsets were reset without a rebuild.
 
 If a rebuild came first and has retried the event, the command withholds the old dead
@@ -103,7 +103,10 @@ letters that --match selects, or if the group has no offsets and the dead letter
 a day old. Without --allow-duplicates, such a record is withheld if its copy may have been
 deleted or compacted, or if a service that reads the target has a copy in another input.
 It is also withheld if the ACLs deny reading one of these topics. A group without offsets
-withholds a job's records if their receipts in JOB.redrive may have been deleted.
+withholds a job's records if their receipts in JOB.redrive may have been deleted. The
+command also withholds a replayed record that has failed again if the service's
+offsets have since been reset or have expired, because only they show whether a rebuild
+has skipped the copy.
 
 The command does not recognize a copy that lacks the header flow.original, or one that
 --now has made of a dead letter without an original offset. Neither does it find a copy

@@ -239,6 +239,28 @@ func TestARebuiltStepCountsAReplayedEventOnce(t *testing.T) {
 	}
 }
 
+func TestAJobsEventThatFailedInARebuildIsNotLostWithTheStepsOffsets(t *testing.T) {
+	tier.Long(t)
+	withJobFixture(t, 1, func(f *jobFixture) {
+		f.visit(0, 0, "bad")
+		f.runBriefly(checkedJob(false, directTotal))
+		f.call(exitOK, redriveLetters)
+		f.runBriefly(checkedJob(true, directTotal))
+
+		f.deleteGroupForRebuild("j.direct")
+		stop := f.start(checkedJob(false, directTotal), rebuild)
+		time.Sleep(30 * time.Second)
+		stop()
+		f.deleteGroupForRebuild("j.direct")
+		f.runBriefly(checkedJob(true, directTotal))
+
+		f.call(exitProblem, redriveLetters)
+		require.Contains(f, f.call(exitOK, redriveLetters+" --allow-duplicates --group unused"), "\n1 replayed")
+		f.runBriefly(checkedJob(true, directTotal))
+		f.expect("out", "direct bad 1", "direct bad 1")
+	})
+}
+
 func TestAReplayedEventThatIsLateInARebuildIsReplayedAgain(t *testing.T) {
 	tier.Long(t)
 	totals := func(grace time.Duration) *stream.Job {

@@ -69,13 +69,24 @@ func withMixedBacklog(t *testing.T) *repartitionFixture {
 	return s
 }
 
+// keysWithState counts keys and not snapshots, because a timer may have fired and written a key again.
+func (s *repartitionFixture) keysWithState(partition int32) int {
+	keys := make(map[string]bool)
+	for _, r := range s.read("counts", partition) {
+		if r.Value != nil {
+			keys[string(r.Key)] = true
+		}
+	}
+	return len(keys)
+}
+
 func TestACopyOfTheBacklogOmitsTheRecordsThatAStateContains(t *testing.T) {
 	t.Parallel()
 	s := withMixedBacklog(t)
 
 	// These states have overtaken the committed offset, in keys that stay and in keys that leave.
 	records := s.read("in", 0)
-	firstUnprocessed := len(s.read("counts", 0))
+	firstUnprocessed := s.keysWithState(0)
 	for _, r := range records[firstUnprocessed+1 : firstUnprocessed+9] {
 		headers := format.NewHeaders(1).WithSource([]kgo.RecordHeader{{Key: format.FlowCodec, Value: []byte("json/1")}}, r.Offset)
 		require.NoError(t, s.client().ProduceSync(s.ctx, &kgo.Record{Topic: "counts", Key: r.Key, Value: []byte(`["1","2"]`), Headers: headers}).FirstErr())
@@ -111,7 +122,7 @@ func TestACopyOfTheBacklogNeedsAnEmptyTopicAndStoppedProducers(t *testing.T) {
 func TestACopyOfTheBacklogOmitsTheRecordsOfAWrittenBatch(t *testing.T) {
 	t.Parallel()
 	s := withMixedBacklog(t)
-	firstUnprocessed := len(s.read("counts", 0))
+	firstUnprocessed := s.keysWithState(0)
 	batch := s.read("in", 0)[firstUnprocessed : firstUnprocessed+8]
 	for _, r := range batch {
 		snapshot := &kgo.Record{Topic: "counts", Key: r.Key, Value: []byte("2"), Headers: format.NewHeaders(1).WithSource(nil, batch[7].Offset)}

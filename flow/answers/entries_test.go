@@ -33,7 +33,7 @@ func wordSpec() flow.Spec[int] {
 		}
 		for i, word := range strings.Split(string(e.Value), ",") {
 			words.Of(k).Put(word, i)
-			positions.Of(k).Put(int32(i-1), word)
+			positions.Of(k).Put(int32(i-1), strings.ToValidUTF8(word, "?"))
 		}
 		return nil
 	}}

@@ -198,7 +198,7 @@ func (m Metadata) IsCopyLock() bool {
 
 // UsesTime reports whether the partition has had timers, expiry, ticks or event time. Its results can then depend on the absence of an event.
 func (m Metadata) UsesTime() bool {
-	return m.Timers.At > 0 || m.Ticks.Time > 0 || m.StreamTime > 0 || m.Watermark > 0
+	return m.Timers.At > 0 || m.Ticks.Time > 0 || m.StreamTime > 1 || m.Watermark > 0 // the time 1 only marks a link; see chain.RestartGuard
 }
 
 // InputsApplyFrom returns InputsFrom. A commit without this field, such as fencectl's, vouches for the whole log before it.

@@ -327,7 +327,7 @@ func TestAnOutputHasPlainKeysAndRows(t *testing.T) {
 func TestAColumnInAnotherSpellingIsRead(t *testing.T) {
 	type order struct{ ID, CustomerID int }
 	d := copying[int, order](t, stream.Config{})
-	require.NoError(t, d.SendRecords(record(`{"id":1}`, envelope("c", `{"id":1,"_id":"no number","customer_id":"2"}`))))
+	require.NoError(t, d.SendRecords(record(`{"id":1}`, envelope("c", `{"id":1,"i_d":"no number","_customer_id":"no number","customer_id":"2"}`))))
 	require.Equal(t, []stream.Row[int, order]{{Key: 1, Value: &order{1, 2}}}, results[int, order](t, d))
 	require.Empty(t, d.Misreads())
 }

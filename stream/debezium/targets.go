@@ -163,7 +163,7 @@ func (c columns) readerOf(name []byte, row value) *field {
 	}
 	if match == jsontype.MatchesLetters {
 		for other := range row.members() {
-			if jsontype.MatchOf(c.fields[i].JSONName, string(other.text())) > match { // such as "id" beside "_id"
+			if jsontype.MatchOf(c.fields[i].JSONName, string(other.text())) > match { // such as "userid" beside "user_id"
 				return nil
 			}
 		}

@@ -32,3 +32,9 @@ type PanicError struct {
 }
 
 func (e *PanicError) Error() string { return fmt.Sprintf("panic: %v\n%s", e.value, e.stack) }
+
+// Is matches ErrViewUnavailable, with which the reads of a view panic. No other error counts, because a panic is not transient.
+func (e *PanicError) Is(target error) bool {
+	cause, _ := e.value.(error)
+	return target == ErrViewUnavailable && errors.Is(cause, target)
+}

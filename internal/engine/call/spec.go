@@ -100,7 +100,7 @@ type Versions struct {
 // Decode is not the record's fault, and is retried.
 type RowReader struct {
 	// KeyOf returns what the records of one row have in common, or "" for a record of no row.
-	KeyOf func(context.Context, *kgo.Record) (string, error)
+	KeyOf RowKeyFunc
 	// Decode returns why a record cannot be read, or nil. err is a failure that is not the record's fault.
 	// With isStored, the row is not missing, and only its stored copies have to be readable.
 	Decode func(record *kgo.Record, isStored bool) (cause, err error)
@@ -271,6 +271,19 @@ func (s *Spec) hasTimerRecords() bool {
 func (s *Spec) WrapFold(around func(ctx context.Context, k *Key, event *kgo.Record, fold FoldFunc) error) {
 	fold := s.Fold
 	s.Fold = func(ctx context.Context, k *Key, event *kgo.Record) error { return around(ctx, k, event, fold) }
+}
+
+// RowKeyFunc is the type of RowReader.KeyOf.
+type RowKeyFunc func(context.Context, *kgo.Record) (string, error)
+
+// WrapRowKey makes the engine call around instead of RowReader.KeyOf, if there is a RowReader. It gets the replaced function.
+func (s *Spec) WrapRowKey(around func(ctx context.Context, record *kgo.Record, keyOf RowKeyFunc) (string, error)) {
+	if reader := s.RowReader; reader != nil {
+		s.RowReader = new(*reader) // other members share the original
+		s.RowReader.KeyOf = func(ctx context.Context, record *kgo.Record) (string, error) {
+			return around(ctx, record, reader.KeyOf)
+		}
+	}
 }
 
 // WrapTimestamp makes the engine call around instead of Timestamp. It gets the replaced function.

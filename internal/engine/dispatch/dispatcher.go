@@ -368,6 +368,7 @@ func (d *Dispatcher) advanceInputTime(t *call.Task, linked format.Rekeyed, lates
 		d.receiver.AnnounceEvent(input, t.Event, latest.Add(d.Spec.MaxClockSkew))
 		return d.clock.ObserveRekeyed(input, linked)
 	case d.isFrozen:
+		d.clock.Raise(input, min(t.OrderTime, d.inheritedTime)) // the windows that an earlier owner has closed stay closed
 		t.IsAhead = t.OrderTime > d.clock.Time(input)
 		return d.clock.Time(input)
 	}

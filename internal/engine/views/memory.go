@@ -8,6 +8,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/views/viewrows"
 	"github.com/kafkafence/persistence/internal/kafka/follow"
@@ -88,6 +89,13 @@ func (v *Memory) awaitRows(ctx context.Context) bool {
 	return wait.IsClosed(v.loaded)
 }
 
+// mustAwaitRows is awaitRows for a read without an error result. A panic keeps a fold from committing the result of an incomplete view.
+func (v *Memory) mustAwaitRows() {
+	if !v.awaitRows(context.Background()) {
+		panic(fmt.Errorf("flow: the view of %s has stopped before its first load: %w", v.topic, usercode.ErrViewUnavailable))
+	}
+}
+
 // endFirstLoad lets reads proceed, and only then reports the rows to Config.Changed, which may read the view. The caller holds mu.
 func (v *Memory) endFirstLoad() {
 	if wait.IsClosed(v.loaded) {
@@ -106,7 +114,7 @@ func (v *Memory) endFirstLoad() {
 
 // Get returns a key's state, which is shared, and whether the key exists.
 func (v *Memory) Get(key string) (state codecs.Pointer, ok bool) {
-	v.awaitRows(context.Background())
+	v.mustAwaitRows()
 	v.observeKey(key)
 
 	v.mu.RLock()
@@ -122,7 +130,7 @@ func (v *Memory) Len() int {
 
 // Range calls each for the keys that exist when it starts, until each returns false. It holds no lock during the calls.
 func (v *Memory) Range(each func(key string, state codecs.Pointer) bool) {
-	v.awaitRows(context.Background())
+	v.mustAwaitRows()
 	v.mu.RLock()
 	keys := v.rows.Keys()
 	v.mu.RUnlock()

@@ -1,7 +1,6 @@
 package views
 
 import (
-	"context"
 	"strings"
 	"sync"
 
@@ -62,7 +61,7 @@ func (v *Memory) buildIndex() {
 
 // Page returns the first n rows whose keys have the prefix and sort after the given key. Their states are shared.
 func (v *Memory) Page(prefix, after string, n int) (page []Row) {
-	v.awaitRows(context.Background())
+	v.mustAwaitRows()
 	v.index.build.Do(v.buildIndex)
 
 	v.mu.RLock()

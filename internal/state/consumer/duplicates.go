@@ -23,6 +23,8 @@ type Backlogs struct {
 
 	// Read visits the partition of an input from an offset on, while visit returns true. It blocks, and retries transient errors.
 	Read func(topic string, from int64, visit func(*kgo.Record) bool) error
+	// HasExpired reports whether only retention can have removed an offset. It blocks, and reports false in doubt.
+	HasExpired func(topic string, offset int64) bool
 	// OnSkip is called with a copy's backlog before the offset can pass the copy.
 	OnSkip func(format.Backlog)
 }
@@ -58,10 +60,11 @@ func (in *InputPartition) findDuplicates(records []*kgo.Record) (duplicates map[
 		switch {
 		case err != nil:
 			return nil, err
-		case !exists: // retention or compaction has left only the copy
-		case digest != digestOf(r):
+		case exists && digest != digestOf(r): // the offset has another record
 			in.warnOfDuplicate(r)
-		default:
+		case !exists && !b.HasExpired(topic, offset): // compaction may have come before this reading, or after it
+			in.warnOfDuplicate(r)
+		default: // an expired original was still there when this reading began
 			if duplicates == nil {
 				duplicates = make(map[int64]bool)
 				b.OnSkip(backlog)

@@ -118,10 +118,10 @@ func (b *runnerBase) checkFields(ctx context.Context, declared *Declarations) er
 
 			tag := format.LastHeader(found.OwnHeaders(), format.FlowCodec)
 			version, err := codecs.VersionOf(program[name], cmp.Or(string(tag), format.DefaultNamedCodec))
-			if err != nil {
-				return nil // a call that uses the value fails
+			if err == nil {
+				err = visit(string(format.OwnerOf([]byte(key))), found.Value, version)
 			}
-			if err := visit(string(format.OwnerOf([]byte(key))), found.Value, version); err != nil {
+			if err != nil {
 				t.ownership.Terminate(t.ownership.FormatError(fmt.Errorf("state %q: %w", name, err)))
 				return t.ownership.ReleaseReason()
 			}

@@ -90,6 +90,10 @@ func TestADeployThatWouldEraseAStoredFieldIsRefused(t *testing.T) {
 
 				serve(merging(place, flow.JSON[purse](3)), "bob", `{"Cents":2}`) // the version that the error names
 
+				p := narrow(w, storage...)
+				w.Eventually("the newer version is refused", func() bool { return errors.Is(p.Health().Ready(), flow.ErrNewerSnapshot) })
+				require.NoError(t, p.stop(t))
+
 				w.SetOffset(0, records) // a commit without a summary, as release 0.12 writes it
 				serve(merging(place, flow.JSON[purse](3)), "ann", `{"Cents":3}`)
 			})

@@ -35,7 +35,20 @@ const JSONID = "json"
 func JSON[S any](version int, upgrades ...Upgrade) Codec[S] {
 	t := reflect.TypeFor[S]()
 	_, stored := exactjson.For(t)
-	return newJSON[S](builtin{id: JSONID, version: version, upgrades: upgrades, jsonType: t}, stored.ForPrograms())
+	return newJSON[S](builtin{id: JSONID, version: version, upgrades: upgrades, jsonType: t}, publicJSON{stored.ForPrograms(), checkJSON(t)})
+}
+
+// publicJSON is the JSON of a program that calls the codec itself, so that no constructor has called CheckLossless.
+type publicJSON struct {
+	exactjson.Stored
+	loss error
+}
+
+func (j publicJSON) Marshal(value any) ([]byte, error) {
+	if j.loss != nil {
+		return nil, j.loss
+	}
+	return j.Stored.Marshal(value)
 }
 
 func newJSON[S any](b builtin, j JSONFunctions) *codec[S] {

@@ -23,16 +23,21 @@ import (
 //	Balance, Points, in version 2           refused if a value has Cents, which looks renamed
 //	anything, in version 2 with an upgrade  accepted
 //
+// A program that drops the last owner's upgrades is refused while a value has an earlier version.
+//
 // The invariant: the summary in the commits changes only after these checks have passed. Without a summary, any type is accepted.
 
 // ErrErasesField means that the program would lose data when it writes a stored value back.
 var ErrErasesField = errors.New("a stored field would be erased")
 
-// maxSummaryBytes keeps the metadata of a commit far below the brokers' default limit of 4,096 bytes. It holds about 125 fields.
-const maxSummaryBytes = 1024
+// maxSummaryBytes keeps the metadata of a commit below the brokers' default limit of 4,096 bytes. It holds about 250 fields.
+const maxSummaryBytes = 2048
+
+// upgradesSuffix follows the version in the summary of a codec with upgrades.
+const upgradesSuffix = "u"
 
 // ScanFunc visits the stored values of a named state, a collection, or a flow's states, which have the name "".
-// It leaves out the values that have another codec or a newer version.
+// It fails at a value that has another codec or a newer version.
 type ScanFunc func(name string, visit func(key string, data []byte, version int) error) error
 
 // CheckFields compares a program's codecs, by name, with the last commit's format.Metadata.Fields, and returns the next value of that.
@@ -55,8 +60,12 @@ func CheckFields(committed []string, program map[string]Info, scan ScanFunc) (ne
 				}
 			}
 
-			if entries := layout.Summary(room); entries != "" { // a type without fields has none to lose
-				summary := fmt.Sprintf("%s%d.%s", prefix, c.version, entries)
+			version := strconv.Itoa(c.version)
+			if len(c.upgrades) > 0 {
+				version += upgradesSuffix
+			}
+			if entries := layout.Summary(room); entries != "" || len(c.upgrades) > 0 { // otherwise there is nothing to lose
+				summary := prefix + version + "." + entries
 				next = append(next, summary)
 				room -= len(summary)
 			}
@@ -87,17 +96,25 @@ func jsonCodecOf(c Info) *builtin {
 // checkErasure fails if the codec would erase data that a program with the given summary, VERSION.ENTRIES, has stored.
 func (b *builtin) checkErasure(name string, layout *shape.Layout, summary string, scan ScanFunc) error {
 	versionText, entries, _ := strings.Cut(summary, ".")
+	versionText, hadUpgrades := strings.CutSuffix(versionText, upgradesSuffix)
 	storedVersion, _ := strconv.Atoi(versionText)
 	stored := shape.ParseSummary(entries)
 	added := layout.Added(stored)
 
 	isRaised := b.version > storedVersion
 	isIntended := isRaised && (len(b.upgrades) > 0 || len(added) == 0)
-	if isIntended || !layout.MayLack(stored) {
+	mayErase := !isIntended && layout.MayLack(stored)
+	dropsUpgrades := hadUpgrades && len(b.upgrades) == 0
+	if isRollback := b.version < storedVersion; !mayErase && !dropsUpgrades && !isRollback {
 		return nil
 	}
 
 	return scan(name, func(key string, data []byte, version int) error {
+		if dropsUpgrades && version < min(b.version, storedVersion) {
+			return fmt.Errorf("%w: key %.100q still has version %d, and the program no longer has its upgrade; pass the upgrades to flow.JSON again",
+				ErrErasesField, key, version)
+		}
+
 		// If an upgrade fails, the value is never written back.
 		if usercode.Guard(func() (err error) { data, err = upgrade(b, slices.Clone(data), version); return err }) != nil {
 			return nil
@@ -106,7 +123,7 @@ func (b *builtin) checkErasure(name string, layout *shape.Layout, summary string
 		for _, path := range layout.Erased(stored, data) {
 			if renamed := shape.RenamedTo(path, added); renamed != "" {
 				return fmt.Errorf("%w: key %.100q has the field %s, which %v may have renamed to %s; keep the stored name in a tag, "+
-					"or give flow.JSON the version %d and an upgrade that converts the JSON or returns its input",
+					"or give flow.JSON the version %d and an upgrade for each version, the last of which converts the JSON or returns its input",
 					ErrErasesField, key, path, b.jsonType, renamed, storedVersion+1)
 			}
 			if !isRaised {

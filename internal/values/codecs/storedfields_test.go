@@ -70,15 +70,22 @@ func TestOnlyADeployThatErasesDataIsRefused(t *testing.T) {
 		"a drop in a higher version":      {JSON[points](1), JSON[cents](2), `{"Points":1}`, ""},
 		"a drop after an earlier upgrade": {JSON[points](2, renameOld), JSON[cents](2, renameOld), `{"Old":1}`, "$.Points"},
 		"the rollback of an early setter": {WriteOlder(JSON[points](2), nil), JSON[cents](1), `{"Points":1}`, "$.Points"},
-		"an earlier drop":                 {JSON[points](1), JSON[cents](1), `{"Points":0,"Tier":"gold"}`, ""},
-		"zero values":                     {JSON[zeros](1), JSON[cents](1), string(zero), ""},
-		"a slice of zeros":                {JSON[zeros](1), JSON[cents](1), `{"List":[0]}`, "$.List"},
-		"a set":                           {JSON[flags](1), JSON[cents](1), `{"Seen":{"a":{}}}`, "$.Seen"},
-		"a pointer to zero":               {JSON[flags](1), JSON[cents](1), `{"Limit":0}`, "$.Limit"},
-		"in a map":                        {JSON[map[string][]points](1), JSON[map[string][]cents](1), `{"a":[{},{"Points":1}]}`, "$[][].Points"},
-		"a map becomes a struct":          {JSON[map[string]int](1), JSON[cents](1), `{"Cents":1,"secret":2}`, "$.*"},
-		"a struct becomes a map":          {JSON[points](1), JSON[map[string]int](1), `{"Points":1}`, ""},
-		"in a recursive type":             {JSON[*node](1), JSON[*bareNode](1), `{"Next":{"Next":{"Name":"a"}}}`, "$.Name"},
+		"a drop below another spelling": {JSON[struct{ Items []points }](1), JSON[struct {
+			Items []cents `json:"items"`
+		}](1), `{"Items":[{"Points":1}]}`, "$.items[].Points"},
+		"a drop of one of two spellings": {JSON[struct{ Cents, CENTS int }](1), JSON[cents](1), `{"Cents":1,"CENTS":2}`, "$.CENTS"},
+		"a deleted upgrade":              {JSON[points](2, renameOld), JSON[points](2), `{"Old":1}`, "no longer has its upgrade"},
+		"a deleted upgrade of a number":  {JSON[int](2, same), JSON[int](3), `1`, "no longer has its upgrade"},
+		"the rollback of an upgrade":     {WriteOlder(JSON[balance](2, same), nil), JSON[cents](1), `{"Cents":1}`, ""},
+		"an earlier drop":                {JSON[points](1), JSON[cents](1), `{"Points":0,"Tier":"gold"}`, ""},
+		"zero values":                    {JSON[zeros](1), JSON[cents](1), string(zero), ""},
+		"a slice of zeros":               {JSON[zeros](1), JSON[cents](1), `{"List":[0]}`, "$.List"},
+		"a set":                          {JSON[flags](1), JSON[cents](1), `{"Seen":{"a":{}}}`, "$.Seen"},
+		"a pointer to zero":              {JSON[flags](1), JSON[cents](1), `{"Limit":0}`, "$.Limit"},
+		"in a map":                       {JSON[map[string][]points](1), JSON[map[string][]cents](1), `{"a":[{},{"Points":1}]}`, "$[][].Points"},
+		"a map becomes a struct":         {JSON[map[string]int](1), JSON[cents](1), `{"Cents":1,"secret":2}`, "$.*"},
+		"a struct becomes a map":         {JSON[points](1), JSON[map[string]int](1), `{"Points":1}`, ""},
+		"in a recursive type":            {JSON[*node](1), JSON[*bareNode](1), `{"Next":{"Next":{"Name":"a"}}}`, "$.Name"},
 	} {
 		committed, _, err := deploy(nil, c.first)
 		require.NoError(t, err, name)
@@ -139,9 +146,7 @@ func TestRandomDeploysEraseNoField(t *testing.T) {
 
 			document, _ := json.Marshal(stored)
 			next, _, err := deploy(committed, codec, string(document))
-			if count == 4 || erases { // a large type may also refuse a zero
-				require.Equal(t, erases, err != nil, "seed %d: %s: %v", seed, document, err)
-			}
+			require.Equal(t, erases, err != nil, "seed %d: %s: %v", seed, document, err)
 			if err != nil {
 				continue
 			}
@@ -153,6 +158,21 @@ func TestRandomDeploysEraseNoField(t *testing.T) {
 			}
 		}
 	}
+}
+
+func TestARenameInAHigherVersionOfALargeTypeIsRefused(t *testing.T) {
+	large := func(version int, name string) Info {
+		fields := []reflect.StructField{{Name: name, Type: reflect.TypeFor[int]()}}
+		for i := range 300 {
+			fields = append(fields, reflect.StructField{Name: fmt.Sprint("F", i), Type: reflect.TypeFor[int]()})
+		}
+		return &builtin{id: JSONID, version: version, jsonType: reflect.StructOf(fields)}
+	}
+
+	committed, _, err := deploy(nil, large(1, "Cents"))
+	require.NoError(t, err)
+	_, _, err = deploy(committed, large(2, "Balance"), `{"Cents":1}`)
+	require.ErrorIs(t, err, ErrErasesField)
 }
 
 func FuzzNoSummaryOrDocumentCausesAPanic(f *testing.F) {

@@ -6,6 +6,7 @@ import (
 	"encoding/json/jsontext"
 	"errors"
 	"reflect"
+	"strconv"
 	"strings"
 	"time"
 )
@@ -47,18 +48,18 @@ func (e hiddenError) Unwrap() error { return e.cause }
 // withoutMapKeys replaces the keys of maps with "*" in a path such as "Cards.ann@example.com.Limit". A key may contain dots, so the path ends there.
 func (n *node) withoutMapKeys(path string) string {
 	names := strings.Split(path, ".")
-	for i := 0; i < len(names) && n != nil && path != ""; i++ {
+	for i := 0; i < len(names) && path != ""; i++ {
 		for n.Kind() == reflect.Pointer && n.elem != n {
 			n = n.elem
 		}
 
 		switch field, _ := n.findField([]byte(names[i]), 0); {
-		case n.Kind() == reflect.Map, n.Kind() == reflect.Interface:
-			return strings.Join(append(names[:i], "*"), ".")
 		case field >= 0:
 			n = n.fields[field].node
-		default:
+		case n.Kind() == reflect.Slice, n.Kind() == reflect.Array:
 			n = n.elem
+		default:
+			return strings.Join(append(names[:i], "*"), ".")
 		}
 	}
 	return path
@@ -74,12 +75,16 @@ func quotesValue(text string, data []byte) bool {
 			return false
 		}
 
-		container, tokensRead := decoder.StackIndex(decoder.StackDepth())
-		isName := container == '{' && tokensRead%2 == 1
-		if isValue := token.Kind() == '0' || (token.Kind() == '"' && !isName); !isValue {
+		if kind := token.Kind(); kind != '0' && kind != '"' {
 			continue
 		}
-		if value := token.String(); len(value) >= minQuoted && strings.Contains(text, value) {
+
+		// A name can be the key of a map. Without quotes, the text more likely names a field.
+		container, tokensRead := decoder.StackIndex(decoder.StackDepth())
+		isName := container == '{' && tokensRead%2 == 1
+		value := token.String()
+		isQuoted := strings.Contains(text, strconv.Quote(value)) || (!isName && strings.Contains(text, value))
+		if isQuoted && len(value) >= minQuoted {
 			return true
 		}
 	}

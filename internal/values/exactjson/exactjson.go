@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"reflect"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/kafkafence/persistence/internal/values/quickjson"
@@ -148,6 +149,19 @@ func (e External) unmarshalExactly(data []byte, target any) error {
 	return nil
 }
 
+// CheckMembers fails if a document that Unmarshal has accepted has a member that no field reads.
+func (e External) CheckMembers(data []byte) error {
+	found := scan(bytes.TrimPrefix(data, byteOrderMark), e.root)
+	edited, err := found.apply()
+	if err != nil {
+		return err
+	}
+
+	decoder := json.NewDecoder(bytes.NewReader(edited))
+	decoder.DisallowUnknownFields()
+	return decoder.Decode(reflect.New(e.root.Type).Interface())
+}
+
 func (e External) Decode(data []byte) (any, error) { return decode(e.root, data, e.Unmarshal) }
 
 // Canonical is a document that can stand for the result of Stored.Marshal for a decoded value. The two differ at most in the escapes
@@ -272,14 +286,24 @@ func (s Stored) unmarshalUnusual(data []byte, target any) error {
 		return External{root: s.root}.Unmarshal(data, target)
 	}
 
-	// json.Unmarshal has replaced invalid text, or skipped a member in another spelling, whereas External reads both.
-	// If External fails, the result stands: a method has written that text, or an earlier release has stored that member unread.
-	if err == nil && (!isValidText(data) || scan(data, s.root).hasRenamed) {
-		if exact := reflect.New(s.root.Type); (External{root: s.root}).Unmarshal(data, exact.Interface()) == nil {
-			reflect.ValueOf(target).Elem().Set(exact.Elem())
-		}
+	if err != nil {
+		return s.root.withoutValues(err, data)
 	}
-	return s.root.withoutValues(err, data)
+
+	// json.Unmarshal replaces invalid text, and does not follow jsontype.Match.
+	hasOtherNames := scan(data, s.root).hasOtherNames
+	if !hasOtherNames && isValidText(data) {
+		return nil
+	}
+
+	exact := reflect.New(s.root.Type)
+	err = External{root: s.root}.Unmarshal(data, exact.Interface())
+	if err == nil {
+		reflect.ValueOf(target).Elem().Set(exact.Elem())
+	} else if s.isPublic && hasOtherNames {
+		return err
+	}
+	return nil // after an error, a method has written that text, or an earlier release has stored that member unread
 }
 
 // readBack is Unmarshal for a format that the type's methods may not expect, so a panic becomes an error.
@@ -340,6 +364,10 @@ func (n *node) marshal(value any, encode func(any) ([]byte, error)) ([]byte, err
 	}
 
 	data, err := encode(value)
+	if errors.Is(err, strconv.ErrSyntax) {
+		return nil, hiddenError{err, "a json.Number is not a number"}
+	}
+
 	hasLostText := err == nil && mayHaveReplacement(data) && losesText(reflect.ValueOf(value))
 	if !hasLostText {
 		return data, err

@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"net/netip"
 	"reflect"
+	"strings"
 	"testing"
 	"time"
 
@@ -27,12 +28,14 @@ type (
 
 func TestTheClosestNameIsRead(t *testing.T) {
 	for document, want := range map[string]spelled{
-		`{"amount_cents":1,"_id":2}`:                {2, 1},
+		`{"amount_cents":1,"i_d":2}`:                {2, 1},
 		`{"AMOUNT-CENTS":1}`:                        {0, 1},
 		`{"AmountCents":1,"amount_cents":2}`:        {0, 1},
 		`{"amount_cents":2,"AmountCents":1}`:        {0, 1},
 		`{"id":1,"_id":{"$oid":"a"}}`:               {1, 0},
-		`{"_id":3,"id":2,"ID":1}`:                   {1, 0},
+		`{"i_d":3,"id":2,"ID":1}`:                   {1, 0},
+		`{"amount_cents":1,"__amount_cents":2}`:     {0, 1},
+		`{"_id":{"$oid":"a"},"__amount_cents":2}`:   {},
 		`{"amount.cents":1,"amount":2}`:             {},
 		`{"schema":{},"payload":{"ID":2},"ID":1}`:   {1, 0},
 		`{"schema":"v2","payload":{"Other":"one"}}`: {},
@@ -57,13 +60,15 @@ func TestAStoredMemberInAnotherSpellingStaysUnreadIfItsTypeDiffers(t *testing.T)
 
 	_, err := external.Decode([]byte(document))
 	require.ErrorContains(t, err, "AmountCents")
+	_, err = stored.ForPrograms().Decode([]byte(document))
+	require.ErrorContains(t, err, "AmountCents")
 
 	got, err := stored.Decode([]byte(document))
 	require.NoError(t, err)
 	require.Equal(t, spelled{ID: 1}, got)
 }
 
-// The oracle is encoding/json/v2.
+// The oracle is encoding/json/v2, which also ignores a leading "_".
 func TestRandomNamesMatchAsInVersion2(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 1))
 	letters := []string{"k", "K", "\u212a", "é", "É", "1", "\x11", "_", "-", "."}
@@ -78,7 +83,7 @@ func TestRandomNamesMatchAsInVersion2(t *testing.T) {
 		}
 		document, _ := json.Marshal(map[string]int{member: 1})
 		require.NoError(t, jsonv2.Unmarshal(document, &target, jsonv2.MatchCaseInsensitiveNames(true)))
-		require.Equal(t, target.Field == 1, jsontype.MatchOf("k_é", member) != jsontype.NoMatch, "%q", member)
+		require.Equal(t, target.Field == 1 && !strings.HasPrefix(member, "_"), jsontype.MatchOf("k_é", member) != jsontype.NoMatch, "%q", member)
 	}
 }
 
@@ -100,20 +105,23 @@ func TestConnectsWrapperIsRefusedUnlessTheTypeReadsIt(t *testing.T) {
 
 func TestNoErrorQuotesAValue(t *testing.T) {
 	type secrets struct {
-		Small   int8
-		Quoted  int `json:",string"`
-		At      time.Time
-		Big     *big.Int
-		Address netip.Addr
-		Number  json.Number
-		ByName  map[string]spelled
-		ByID    map[int]int
+		Small     int8
+		Quoted    int `json:",string"`
+		At        time.Time
+		Big       *big.Int
+		Address   netip.Addr
+		Number    json.Number
+		ByName    map[string]spelled
+		ByID      map[int]int
+		ByAddress map[netip.Addr]int
+		Dotted    map[string]int `json:"a.b"`
 	}
 	external, stored := For(reflect.TypeFor[secrets]())
 
 	for _, document := range []string{
 		`{"Small":4111}`, `{"small_":4111}`, `{"Quoted":"4111x"}`, `{"At":"é4111"}`, `{"Big":"4111x"}`, `{"Big":4111.5}`, `{"Address":"4111"}`,
 		`{"Number":"4111x"}`, `{"ByName":{"4111":{"ID":true}}}`, `{"ByID":{"4111x":1}}`, `4111`, `{"Small":4111x}`,
+		`{"Address":"\"4111"}`, `{"ByAddress":{"4111":1}}`, `{"a.b":{"4111":true}}`,
 	} {
 		_, err := external.Decode([]byte(document))
 		if assert.Error(t, err, document) {
@@ -124,6 +132,9 @@ func TestNoErrorQuotesAValue(t *testing.T) {
 		}
 	}
 
-	_, err := stored.Decode([]byte(`{"At":"noon"}`))
+	_, err := external.Marshal(secrets{Number: "4111x"})
+	require.EqualError(t, err, "a json.Number is not a number")
+
+	_, err = stored.Decode([]byte(`{"At":"noon"}`))
 	require.ErrorAs(t, err, new(*time.ParseError), "the cause stays available to the program")
 }

@@ -23,7 +23,7 @@ type scanner struct {
 
 	edits           []edit
 	hasLargeInteger bool // in an interface
-	hasRenamed      bool // an edit gives a member the name of its field
+	hasOtherNames   bool // an edit blanks or renames a member
 }
 
 // edit replaces a part of the document, or says why it cannot be read.
@@ -173,8 +173,10 @@ func (s *scanner) scanObject(n *node, inKey bool) {
 			s.edits = append(s.edits, edit{start: m.start, end: m.end, text: `"":0`}) // no field has that name
 		case m.match == jsontype.MatchesLetters:
 			s.edits = append(s.edits, edit{start: m.start, end: m.nameEnd, text: string(quote([]byte(n.fields[m.field].name)))})
-			s.hasRenamed = true
+		default:
+			continue
 		}
+		s.hasOtherNames = true
 	}
 }
 

@@ -6,7 +6,9 @@ import (
 )
 
 // Match is how well the name of a member fits that of a field. Of an object's members, a field reads the one with the highest Match.
-// So the field ID reads "ID" if there is one, or else "id", or else "_id".
+// So the field UserID reads "UserID" if there is one, or else "userId", or else "user_id".
+//
+// A leading "_" is part of a name, because it marks metadata: Debezium's "__deleted" is not the column "deleted".
 type Match int
 
 const (
@@ -21,7 +23,7 @@ func MatchOf(field, member string) Match {
 	switch {
 	case field == member:
 		return MatchesExactly
-	case !hasSameLetters(field, member):
+	case !hasSameLetters(field, member), strings.HasPrefix(field, "_") != strings.HasPrefix(member, "_"):
 		return NoMatch
 	case strings.EqualFold(field, member):
 		return MatchesInOtherCase

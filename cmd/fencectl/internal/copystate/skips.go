@@ -80,7 +80,7 @@ func (p *Plan) compareWithSyncedCommit(ctx context.Context, part *partition, inp
 	stored := p.stored(part, input)
 
 	// Event time serves in the place of an offset, unless an event was still unfinished.
-	hasEventTime := synced.StreamTime > 0 && stored.Source < stored.Committable
+	hasEventTime := synced.StreamTime > 1 && stored.Source < stored.Committable // the time 1 only marks a link
 	e.isUnchecked = !hasOffset && !hasEventTime && e.translated > 0
 
 	lacking := progress.Start - max(p.containedOffset(part, input), 0)

@@ -252,10 +252,20 @@ func (x *duplicateIndex) withoutReplayed(ctx context.Context, l DeadLetter, unco
 	record := l.recordID()
 	omitted := record
 	omitted.content = content{isOmitted: true}
+	isUncertain := false
 	hasHad := func(addressee string) bool {
 		id, omittedID := replayID{record, addressee}, replayID{omitted, addressee}
-		replayedAt := max(x.receipts[id], x.receipts[omittedID])
-		return uncommitted[id] || x.replayed[id] || (replayedAt > 0 && !x.topics.isLostInRebuild(l, addressee, replayedAt, l.Timestamp.UnixMilli()))
+		replayedAt, failedAt := max(x.receipts[id], x.receipts[omittedID]), l.Timestamp.UnixMilli()
+		switch {
+		case uncommitted[id], x.replayed[id]:
+			return true
+		case replayedAt == 0, x.topics.isLostInRebuild(l, addressee, replayedAt, failedAt):
+			return false
+		case replayedAt < failedAt && x.topics.backlogOf(l, addressee) == format.Backlog{}:
+			isUncertain = true
+			return false
+		}
+		return true
 	}
 
 	if !l.isFromJob() {
@@ -273,6 +283,8 @@ func (x *duplicateIndex) withoutReplayed(ctx context.Context, l DeadLetter, unco
 	l.stepGroups = slices.DeleteFunc(slices.Clone(l.stepGroups), hasHad)
 	if !l.hasAddressees() {
 		reason = errDuplicate
+	} else if isUncertain {
+		reason = x.mayBeReplayed(unknownRereading)
 	}
 	return l, reason, nil
 }
@@ -405,6 +417,9 @@ func (x *duplicateIndex) checkEarlierCopies(ctx context.Context, l DeadLetter, r
 		isCopied = x.unlocated[l.recordID()] > 0
 		x.unlocated[l.recordID()]--
 	}
+	if isCopied && x.mayHaveSkippedCopies(l, readers) {
+		return x.mayBeReplayed(unknownRereading), nil
+	}
 	if isCopied {
 		return errDuplicate, nil
 	}
@@ -432,6 +447,21 @@ func (x *duplicateIndex) checkEarlierCopies(ctx context.Context, l DeadLetter, r
 		return x.mayBeReplayed("topic %s may be compacted", topic), nil
 	}
 	return x.checkOtherInputs(ctx, l, readers, read)
+}
+
+const unknownRereading = "the service has read the record again, but its offsets no longer show whether it has skipped the copy"
+
+// mayHaveSkippedCopies reports whether l's record has failed more often than it was copied, in a reading that no commit describes any more.
+// With several services, each may have failed once.
+func (x *duplicateIndex) mayHaveSkippedCopies(l DeadLetter, readers []reader) bool {
+	services := slices.DeleteFunc(slices.Clone(readers), func(r reader) bool { return !r.isService })
+	if l.Attempts == 0 || len(services) > 1 {
+		return false
+	}
+
+	at := l.originalPosition()
+	isDescribed := len(services) == 1 && services[0].backlogAt(l.Original).MayContain(l.OriginalOffset)
+	return !isDescribed && len(x.letters[at]) > max(len(x.copies[at]), 1)
 }
 
 // checkOtherInputs returns the reason to withhold l if a run with another target has replayed it to a service that reads this target.
@@ -467,7 +497,10 @@ func (x *duplicateIndex) findCopy(l DeadLetter, topic string, readers []reader) 
 	for _, c := range x.copies[record.position] {
 		isSkipped := slices.ContainsFunc(readers, func(r reader) bool {
 			backlog := r.backlogAt(c.TopicPartition)
-			return backlog.SkipsCopy(c.offset, r.backlogAt(l.Original), l.OriginalOffset) && x.lastFailure(l) >= backlog.Began()
+			hasFailed := x.lastFailure(l) >= backlog.Began() || (l.Attempts == 0 && x.cfg.AllowDuplicates) // see checkRebuilt
+			wasProcessed := c.Partition != l.Original.Partition ||
+				slices.ContainsFunc(x.letters[c.position], func(own letterRef) bool { return own.writtenAt >= backlog.Began() })
+			return backlog.SkipsCopy(c.offset, r.backlogAt(l.Original), l.OriginalOffset) && hasFailed && !wasProcessed
 		})
 		if c.Topic == topic && c.content == record.content && !isSkipped {
 			mayBeCopied = true

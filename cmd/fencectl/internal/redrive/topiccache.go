@@ -89,12 +89,17 @@ func (c *topicCache) readStepsOf(ctx context.Context, job definition.Description
 
 // isLostInRebuild reports whether the step that passes the record of l to an addressee was rebuilt between a replay and a later failure.
 func (c *topicCache) isLostInRebuild(l DeadLetter, addressee string, replayedAt, failedAt int64) bool {
+	backlog := c.backlogOf(l, addressee)
+	return backlog.Retries(l.OriginalOffset) && replayedAt < backlog.Began() && backlog.Began() <= failedAt
+}
+
+// backlogOf returns the committed backlog of the step that passes the record of l to an addressee.
+func (c *topicCache) backlogOf(l DeadLetter, addressee string) format.Backlog {
 	group := addressee
 	if !slices.Contains(l.stepGroups, addressee) {
 		group = string(format.LastHeader(l.Headers, format.StreamStep))
 	}
-	backlog := c.steps[group].backlogAt(l.Original)
-	return backlog.Retries(l.OriginalOffset) && replayedAt < backlog.Began() && backlog.Began() <= failedAt
+	return c.steps[group].backlogAt(l.Original)
 }
 
 // readersOf returns the readers of a topic that the ACLs reveal, sorted by group. It looks each topic up once.

@@ -13,7 +13,7 @@ func TestAPartialRebuildMayHaveMissedAnEventWithoutAnOffset(t *testing.T) {
 	check := func(rebuiltFrom, originalOffset int64) error {
 		meta := format.Metadata{End: 1, Backlog: format.Backlog{From: rebuiltFrom, End: 900, RebuiltAt: 2}}
 		rebuilt := reader{group: "g", committed: kadm.OffsetResponses{"in": {0: {Offset: kadm.Offset{Metadata: meta.String()}}}}}
-		return rebuilt.checkRebuilt(DeadLetter{Original: TopicPartition{Topic: "in"}, OriginalOffset: originalOffset}, 1)
+		return rebuilt.checkRebuilt(DeadLetter{Original: TopicPartition{Topic: "in"}, OriginalOffset: originalOffset, Attempts: 1}, 1)
 	}
 
 	require.NoError(t, check(500, 499))

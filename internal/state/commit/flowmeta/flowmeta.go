@@ -380,7 +380,10 @@ func (s *Values) CopyInputTo(m *format.Metadata, input int, offset int64) {
 	m.ArrivalDelay = s.inputs[input].delay.at(offset)
 	m.TimerBacklog = s.inputs[input].timerBacklog
 	m.TimerLagEnd = s.inputs[input].timerLagEnd
-	if backlog := s.inputs[input].backlog; offset < backlog.End || backlog.IsRebuild() {
+
+	backlog := s.inputs[input].backlog
+	mayHaveCopiesElsewhere := backlog.BeganAt > 0 && len(s.inputs) > 1 // another input may be behind
+	if offset < backlog.End || backlog.IsRebuild() || mayHaveCopiesElsewhere {
 		m.Backlog = backlog
 	}
 }

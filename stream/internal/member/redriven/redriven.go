@@ -54,17 +54,14 @@ func Configure(spec *call.Spec, client func() *kgo.Client) {
 	})
 
 	// A copy that the table has skipped must not count as the last record of its key.
-	if reader := spec.RowReader; reader != nil {
-		spec.RowReader = new(*reader)
-		spec.RowReader.KeyOf = func(ctx context.Context, record *kgo.Record) (string, error) {
-			if isRedriven(record) {
-				if isRow, err := IsRow(ownerctx.With(ctx, sources), record); !isRow {
-					return "", err
-				}
+	spec.WrapRowKey(func(ctx context.Context, record *kgo.Record, keyOf call.RowKeyFunc) (string, error) {
+		if isRedriven(record) {
+			if isRow, err := IsRow(ownerctx.With(ctx, sources), record); !isRow {
+				return "", err
 			}
-			return reader.KeyOf(ctx, record)
 		}
-	}
+		return keyOf(ctx, record)
+	})
 }
 
 func isRedriven(r *kgo.Record) bool { return format.LastHeader(r.Headers, format.StreamRedrive) != nil }

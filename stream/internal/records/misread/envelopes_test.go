@@ -94,7 +94,7 @@ func TestAnEnvelopeThatDocumentsLackIsReported(t *testing.T) {
 		"optional fields":       {problemsOf[change](saleRow), "change.After stays empty, because documents have no envelope"},
 		"a required field":      {problemsOf[strict](saleRow), "the fields of misread.sale at their top; read that type"},
 		"an omitted column":     {problemsOf[change](`{"id":"s1","total":3,"other":1}`), "change.After"},
-		"added fields":          {problemsOf[change](`{"id":"s1","total":3,"__lsn":1}`), "change.After"},
+		"added fields":          {problemsOf[change](`{"id":"s1","total":3,"__op":"c"}`), "change.After"},
 		"among heartbeats":      {problemsOf[change](`{"ts_ms":1}`, saleRow, `{"ts_ms":2}`), "change.After"},
 		"two envelopes":         {problemsOf[wrapped](saleRow), "misread.sale"},
 		"one of two envelopes":  {problemsOf[wrapped](`{"op":"c","after":` + saleRow + `}`), "misread.change"},

@@ -34,7 +34,7 @@ type order struct {
 var orderType = reflect.TypeFor[order]()
 
 var documents = map[string]string{
-	"\ufeff" + `{"_id":"a","amount_cents":5}`:          "",
+	"\ufeff" + `{"id":"a","amount_cents":5}`:           "",
 	`{"parent":{"byShop":{"a":{"PRICE":1}}}}`:          "line stays empty",
 	`{"private":{"a":1}}`:                              "order.Private.a stays empty, because it is not exported",
 	`{"private":{"b":1}}`:                              "no exported fields",

@@ -235,7 +235,7 @@ func TestAnIntegerOfStoredRowsBecomesAFloatWithoutAnUpgrade(t *testing.T) {
 		m := s.StartJob(lookupAs[streamtest.PlainAmount](nil))
 		s.Expect("{4}")
 		s.ProduceAll(&kgo.Record{Topic: "visits", Key: []byte("m"), Value: []byte(`{"N":4.5}`)})
-		require.ErrorContains(s, m.Wait(), "4.5")
+		require.ErrorContains(s, m.Wait(), "$.N is a number")
 
 		s.Send("clicks", 0, 1, "k", "m")
 		m = s.StartJob(lookupAs[struct{ N float64 }](nil))
