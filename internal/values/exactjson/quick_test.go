@@ -1,6 +1,7 @@
 package exactjson
 
 import (
+	"bytes"
 	"encoding/json"
 	jsonv2 "encoding/json/v2"
 	"fmt"
@@ -117,6 +118,10 @@ func requireSameAsComplete(t *testing.T, data []byte) (wasQuick bool) {
 }
 
 func unmarshalAnySpelling(data []byte, target any) error {
+	if bytes.Contains(data, []byte(`"_`)) { // version 2 would ignore a leading "_" too
+		external, _ := For(reflect.TypeOf(target).Elem())
+		return external.unmarshalUnusual(data, target)
+	}
 	return jsonv2.Unmarshal(data, target, json.DefaultOptionsV1(), json.MatchCaseSensitiveDelimiter(false))
 }
 
