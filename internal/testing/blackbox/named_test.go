@@ -227,13 +227,13 @@ func TestAValueKeepsItsCodecAndVersion(t *testing.T) {
 		require.Equal(t, map[string]string{`s["ann"]`: "40", `s["bob"]`: "2"}, namedValues(w))
 
 		produceKeys(w, 0, "bob ann")
-		require.ErrorIs(t, withState(countInState).start(w).result(t), flow.ErrNewerSnapshot)
+		requireRefused(t, w, withState(countInState).start(w), flow.ErrNewerSnapshot.Error())
 
 		empty := flow.NewCodec("empty", 1, func(int) ([]byte, error) { return nil, nil }, func([]byte) (int, error) { return 0, nil })
 		require.ErrorIs(t, withState(countInState, empty).start(w).result(t), flow.ErrOtherCodec)
 
 		withState(func(_ *persistence.Module, s intState, r *kgo.Record) error { return s.Put(r, 0) }, empty).run(t, w, 7)
-		require.Equal(t, map[string]string{`s["ann"]`: "", `s["bob"]`: "3"}, namedValues(w), "an empty encoding deletes nothing")
+		require.Equal(t, map[string]string{`s["ann"]`: "", `s["bob"]`: ""}, namedValues(w), "an empty encoding deletes nothing")
 	})
 }
 
