@@ -116,6 +116,7 @@ func (b *metadataBuilder) offsetCommits(a *attemptResult, metadata format.Metada
 	commits := make([]wire.Commit, len(positions))
 	for i, pos := range positions {
 		commits[i] = wire.Commit{Offset: pos.Offset, Epoch: pos.Epoch}
+		a.flowFields.NoteOffset(i, pos.Offset)
 	}
 
 	if b.cfg.RepeatsOffset {

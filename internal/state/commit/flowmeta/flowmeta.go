@@ -342,6 +342,8 @@ type Values struct {
 	hasLinks  bool
 	inputs    []inputTimes
 
+	isInBacklog bool // see NoteOffset
+
 	ticks       format.TickClock
 	hasNewTicks bool // ticks and timers are from SetTickClock
 }
@@ -373,6 +375,12 @@ func (s *Values) CopyTo(m *format.Metadata) {
 	m.Fields = s.fields
 }
 
+// NoteOffset takes the offset that each input commits, before CopyInputTo. An input keeps its backlog while another is still in its own,
+// because that may have a copy of one of its events.
+func (s *Values) NoteOffset(input int, offset int64) {
+	s.isInBacklog = s.isInBacklog || offset < s.inputs[input].backlog.End
+}
+
 // CopyInputTo sets the fields of one input, for a commit of the given offset.
 func (s *Values) CopyInputTo(m *format.Metadata, input int, offset int64) {
 	m.QuietSince = s.inputs[input].quietSince.at(offset)
@@ -382,7 +390,7 @@ func (s *Values) CopyInputTo(m *format.Metadata, input int, offset int64) {
 	m.TimerLagEnd = s.inputs[input].timerLagEnd
 
 	backlog := s.inputs[input].backlog
-	mayHaveCopiesElsewhere := backlog.BeganAt > 0 && len(s.inputs) > 1 // another input may be behind
+	mayHaveCopiesElsewhere := backlog.BeganAt > 0 && s.isInBacklog
 	if offset < backlog.End || backlog.IsRebuild() || mayHaveCopiesElsewhere {
 		m.Backlog = backlog
 	}
