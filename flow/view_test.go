@@ -416,7 +416,9 @@ func TestAViewFailsIfAPanicBlocksAnotherCall(t *testing.T) {
 		v, err := flow.NewView(flow.ViewConfig[[]byte]{Topic: c.Snapshots(), Codec: flow.Bytes(), Changed: func(string, []byte, bool) {
 			calls.Add(1)
 			mutex <- struct{}{}
-			time.Sleep(time.Second) // until the other call is blocked
+			for calls.Load() < 2 { // until the other call is blocked
+				time.Sleep(10 * time.Millisecond)
+			}
 			panic("test panic")
 		}})
 		require.NoError(t, err)
