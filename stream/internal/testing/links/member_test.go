@@ -249,7 +249,7 @@ func TestASourceCanGrowUnlessAStepKeepsItsKeys(t *testing.T) {
 		m.Stop()
 
 		j = streamtest.VisitJob(stream.Config{}, "minutes", "direct")
-		s.StartJob(j).AwaitReady().Stop()
+		s.StartJob(j, acceptSplits).AwaitReady().Stop() // both partitions have the key a
 		s.GrowTo("visits", 3)
 		err := s.StartJob(j).Wait()
 		require.ErrorContains(s, err, `step "direct"`)
